@@ -23,7 +23,7 @@ from node.streams.registry import Streams
 from protocol.errors import Code, Reason
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import InvalidNameError, called
-from protocol.values import Batch, Digest, Record, State, text_in
+from protocol.values import Digest, Record, State, text_in
 from storage.segments.format import LOG
 
 if TYPE_CHECKING:
@@ -52,15 +52,7 @@ class LiveFiles(LiveStreams):
         """Call this before the ingestor starts, whose first scan must recognize the assembled replicas."""
         await self._context.in_thread(self.replicas.files.load)
         self._context.ingestor.live = self
-        committer = self._context.committer
-        earlier = committer.on_committed
-
-        def on_committed(batches: list[Batch]) -> None:
-            earlier(batches)
-            self.replicas.on_committed(batches)
-
-        committer.on_committed = on_committed
-        self._context.spawn(self._context.persist(self.replicas.run), permanent="periodic: replicas")
+        self.replicas.start("replicas")
 
     def close(self) -> None:
         self.replicas.close()

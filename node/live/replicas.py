@@ -4,115 +4,52 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable, Collection
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
 
-from node.ingest.sqlite.snapshot import SnapshotStoppedError
 from node.live import marks
 from node.live.arrivals import Arrival, arriving, is_new_part
 from node.live.replica_files import ReplicaFiles
 from node.runtime.context import AgentContext
+from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, TICK_SECONDS, Assembler
 from node.streams.registry import Streams
 from protocol.clock import age_ms
-from protocol.composites import retired_epoch
-from protocol.effects import Report
-from protocol.errors import Code, Reason, SporeError
+from protocol.errors import Code, Reason
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
-from protocol.values import Batch, Record, State
+from protocol.values import Record, State
 from storage.errors import StoreError
 
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
-HELD_SECONDS = 5.0  # on other holders
-TICK_SECONDS = 0.25
-SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, evictions and expired streams
-SHARE_MAX = 0.2  # of the time that one file may keep a thread busy
-SNAPSHOTS_TRIED = 16  # the newest may still be on their way
-THREADS = 2
 STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
 EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
 VACATED_MS = 60_000  # a first file waits this long for the replica of a whole version to leave its path
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 
-T = TypeVar("T")
 
-
-class Replicas:
+class Replicas(Assembler):
     """Keeps a plain file of each large database and log whose parts this node holds."""
 
     def __init__(self, context: AgentContext, streams: Streams) -> None:
-        self._context, self._streams = context, streams
-        self._stale: set[str] = set()
-        self._running: set[str] = set()
-        self._due_at: dict[str, float] = {}
-        self._troubles: dict[str, str] = {}
+        super().__init__(context)
+        self._streams = streams
         self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
-        self._wake = asyncio.Event()
-        self._threads = ThreadPoolExecutor(THREADS, "replicas")
 
     @cached_property
     def files(self) -> ReplicaFiles:
         return ReplicaFiles(self._context.blobstore, lambda: self._context.ingestor.stopping)
 
-    def close(self) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
-
     def owns(self, path: str, status: os.stat_result) -> bool:
         return self.files.owns(path, status)
 
-    def on_committed(self, batches: Iterable[Batch]) -> None:
-        for record in (record for batch in batches for record in batch.rows.records):
-            stream = (retired_epoch(record.name) or (called(record.name),))[0]
-            is_large = is_new_part(record) or (marks.LARGE_MARK in record.meta and marks.is_paged(record))
-            if is_large or stream in self.files.notes:
-                self._stale.add(stream)
-                self._wake.set()
+    def _built(self) -> Collection[str]:
+        return self.files.notes
 
-    async def run(self) -> None:
-        """Update the replicas as they become due, until cancelled."""
-        loop, sweep_at = self._context.loop, 0.0
-        while True:
-            now = loop.time()
-            if now >= sweep_at:
-                sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
-                self._stale.update(self.files.notes, self._arrivals, self._context.core.streams.names())
-                self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
-            for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
-                self._stale.remove(stream)
-                self._running.add(stream)
-                self._context.spawn(self._refresh_guarded(stream))
-                await asyncio.sleep(0)
-            self._wake.clear()
-            if self._stale or self._running:
-                await asyncio.sleep(TICK_SECONDS)
-                continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(sweep_at):
-                    await self._wake.wait()
+    def _begun(self) -> Collection[str]:
+        return self._arrivals
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
-        if self._context.ingestor.stopping:
-            raise SnapshotStoppedError("the agent is stopping")
-        return await self._context.loop.run_in_executor(self._threads, work)
-
-    async def _refresh_guarded(self, stream: str) -> None:
-        loop = self._context.loop
-        began, had_file, seconds = loop.time(), stream in self.files.notes, HELD_SECONDS
-        try:
-            seconds = await self._refresh(stream)
-            self._troubles.pop(stream, None)
-        except SporeError as error:
-            self._stale.add(stream)
-            if self._troubles.get(stream) != str(error) and not self._context.ingestor.stopping:
-                self._troubles[stream] = str(error)
-                self._context.report(Report("warning", "not_published", f"could not assemble {stream}: {error}"))
-        finally:
-            self._running.discard(stream)
-            busy_seconds = min(HELD_SECONDS, loop.time() - began) if had_file else 0
-            self._due_at[stream] = began + max(seconds, busy_seconds / SHARE_MAX)
+    def _concerns(self, record: Record) -> bool:
+        return is_new_part(record) or (marks.LARGE_MARK in record.meta and marks.is_paged(record))
 
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a stream's replica. Return the seconds until the next attempt."""
@@ -171,15 +108,6 @@ class Replicas:
         is_old = age_ms(newest.hlc, self._context.now_ms()) > kind.expire_after_seconds * 1000
         return is_old and not core.backlog.is_unsent(newest)
 
-    def _is_holder(self, snapshots: list[Record]) -> bool:
-        """Whether this node has or expects the parts of a stream that another store writes."""
-        core, newest = self._context.core, snapshots[0]
-        if core.ctx.excluded or core.ctx.writer(newest.origin) == core.ctx.writer(core.ctx.node):
-            return False
-        if core.policy.wants(newest) or core.policy.is_target(newest):
-            return True
-        return any(core.ctx.places(index.digest) for index in snapshots[:SNAPSHOTS_TRIED])
-
     def _expects(self, records: list[Record]) -> bool:
         """Whether this node will have the content of all these records. It fetches no unwanted part that is durable."""
         core, policy = self._context.core, self._context.core.policy
@@ -187,12 +115,6 @@ class Replicas:
             return False
         lacking = (record for record in records if not core.backlog.has_bytes(record.digest))
         return policy.wants(records[0]) or (policy.is_target(records[0]) and not any(map(policy.enough, lacking)))
-
-    def held(self, index: Record) -> list[Record] | None:
-        """Return a snapshot's records if this node has the content of all."""
-        core = self._context.core
-        records = core.streams.whole(index) if core.backlog.has_bytes(index.digest) else None
-        return records if records and all(core.backlog.has_bytes(record.digest) for record in records) else None
 
     def updater(self, records: list[Record]) -> Callable[[], Path | None]:
         """Return a blocking call that updates this node's replica to a snapshot, and returns it if there is one."""

@@ -1,0 +1,138 @@
+"""Schedules the updates of the plain files and directories that a node assembles from streams, on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypeVar
+
+from node.ingest.sqlite.snapshot import SnapshotStoppedError
+from node.runtime.context import AgentContext
+from protocol.composites import retired_epoch
+from protocol.effects import Report
+from protocol.errors import SporeError
+from protocol.names import called
+from protocol.values import Batch, Record
+
+HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
+TICK_SECONDS = 0.25
+SWEEP_SECONDS = 300.0  # between passes over all streams, which find repairs, evictions and expired streams
+SHARE_MAX = 0.2  # of the time that one replica may keep a thread busy
+SNAPSHOTS_TRIED = 16  # the newest may still be on their way
+THREADS = 2
+
+T = TypeVar("T")
+
+
+class Assembler(ABC):
+    """Calls `_refresh` for each stream that has a new record, and periodically for all."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._stale: set[str] = set()
+        self._running: set[str] = set()
+        self._due_at: dict[str, float] = {}
+        self._troubles: dict[str, str] = {}
+        self._wake = asyncio.Event()
+        self._threads = ThreadPoolExecutor(THREADS, "replicas")
+
+    @abstractmethod
+    def _built(self) -> Collection[str]:
+        """Return the streams that have a replica here."""
+
+    @abstractmethod
+    def _begun(self) -> Collection[str]:
+        """Return the other streams that a sweep must visit even if they have no snapshot."""
+
+    @abstractmethod
+    def _concerns(self, record: Record) -> bool:
+        """Whether a new record may call for a first replica."""
+
+    @abstractmethod
+    async def _refresh(self, stream: str) -> float:
+        """Create, update or remove a stream's replica. Return the seconds until the next attempt."""
+
+    def start(self, task_name: str) -> None:
+        committer = self._context.committer
+        earlier = committer.on_committed
+
+        def on_committed(batches: list[Batch]) -> None:
+            earlier(batches)
+            self.on_committed(batches)
+
+        committer.on_committed = on_committed
+        self._context.spawn(self._context.persist(self.run), permanent=f"periodic: {task_name}")
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        built = self._built()
+        for record in (record for batch in batches for record in batch.rows.records):
+            if not (built or record.name.startswith("spore")):  # most records, on most nodes
+                continue
+            stream = (retired_epoch(record.name) or (called(record.name),))[0]
+            if stream in built or self._concerns(record):
+                self._stale.add(stream)
+                self._wake.set()
+
+    async def run(self) -> None:
+        """Update the replicas as they become due, until cancelled."""
+        loop, sweep_at = self._context.loop, 0.0
+        while True:
+            now = loop.time()
+            if now >= sweep_at:
+                sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
+                self._stale.update(self._built(), self._begun(), self._context.core.streams.names())
+                self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
+            for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
+                self._stale.remove(stream)
+                self._running.add(stream)
+                self._context.spawn(self._refresh_guarded(stream))
+                await asyncio.sleep(0)
+            self._wake.clear()
+            if self._stale or self._running:
+                await asyncio.sleep(TICK_SECONDS)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(sweep_at):
+                    await self._wake.wait()
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        if self._context.ingestor.stopping:
+            raise SnapshotStoppedError("the agent is stopping")
+        return await self._context.loop.run_in_executor(self._threads, work)
+
+    async def _refresh_guarded(self, stream: str) -> None:
+        loop = self._context.loop
+        began, had_file, seconds = loop.time(), stream in self._built(), HELD_SECONDS
+        try:
+            seconds = await self._refresh(stream)
+            self._troubles.pop(stream, None)
+        except SporeError as error:
+            self._stale.add(stream)
+            if self._troubles.get(stream) != str(error) and not self._context.ingestor.stopping:
+                self._troubles[stream] = str(error)
+                self._context.report(Report("warning", "not_published", f"could not assemble {stream}: {error}"))
+        finally:
+            self._running.discard(stream)
+            busy_seconds = min(HELD_SECONDS, loop.time() - began) if had_file else 0
+            self._due_at[stream] = began + max(seconds, busy_seconds / SHARE_MAX)
+
+    def _is_holder(self, snapshots: list[Record]) -> bool:
+        """Whether this node has or expects the parts of a stream that another store writes."""
+        core, newest = self._context.core, snapshots[0]
+        if core.ctx.excluded or core.ctx.writer(newest.origin) == core.ctx.writer(core.ctx.node):
+            return False
+        if core.policy.wants(newest) or core.policy.is_target(newest):
+            return True
+        return any(core.ctx.places(index.digest) for index in snapshots[:SNAPSHOTS_TRIED])
+
+    def held(self, index: Record) -> list[Record] | None:
+        """Return a snapshot's records if this node has the content of all."""
+        core = self._context.core
+        records = core.streams.whole(index) if core.backlog.has_bytes(index.digest) else None
+        return records if records and all(core.backlog.has_bytes(record.digest) for record in records) else None
