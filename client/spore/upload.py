@@ -18,7 +18,14 @@ from spore import databases
 from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES, widen
-from spore.portable.sources import SOURCE_PATH_MAX, Archive, encode_source_path, file_blocks, signature
+from spore.portable.sources import (
+    SOURCE_PATH_MAX,
+    Archive,
+    encode_source_path,
+    file_blocks,
+    signature,
+    snapshot_request,
+)
 from spore.safety import reporting, wait_for_copies
 from spore.values import JsonObject, OnProgress, Progress, Saved, parse
 
@@ -84,12 +91,30 @@ def put(
         if taken and (max(wait, domains) <= taken["needed"] or taken["database"]):
             others = wait_for_copies(agent, taken["name"], wait, domains, limit, progress) if wait else 0
             return parse(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
-        asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
+        asked: JsonObject = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
+        if isinstance(given, Path) and not rotated and (answer := _as_snapshot(agent, given, asked, limit, progress)):
+            return _saved(answer)
         with _opened(given) as content:
             meta = _metadata(given, content.mtime_ns, named["name"], rotated)
             return _saved(_send(agent, {**asked, "meta": meta}, content, limit, progress))
 
     return call(directory, work, limit)
+
+
+def _as_snapshot(
+    agent: Connection, path: Path, asked: JsonObject, limit: Deadline, progress: OnProgress | None
+) -> JsonObject:
+    """Let the agent read a directory of many files itself. An empty result means that it must be sent."""
+    request = snapshot_request(path, asked["kind"], asked["name"]) if path.is_dir() else None
+    if request is None:
+        return {}
+    terms = {"wait_copies": asked["wait_copies"], "domains": asked["domains"], "timeout_seconds": limit.left()}
+    try:
+        with reporting(agent, f"{asked['kind']}/{asked['name']}", progress if asked["wait_copies"] else None):
+            answer: JsonObject = agent.ask("put_directory", **request, **terms)
+    except OldAgent:
+        return {}
+    return answer
 
 
 def _metadata(source: Path | memoryview, mtime_ns: int, name: str, rotated: bool) -> str:

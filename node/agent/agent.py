@@ -29,6 +29,7 @@ from node.config.local_host import on_this_machine, root_of, unexpanded_root
 from node.config.reloading import needing_restart, overridden
 from node.dbsearch.copies import Copies
 from node.dbsearch.queries import answer
+from node.directories.service import Directories
 from node.enrollment.enrollment import Enrollment
 from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
@@ -103,6 +104,7 @@ class Agent(AgentContext):
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
         self.live = LiveFiles(self, self.streams)
+        self.directories = Directories(self, self.streams)
         self.watches = Watches(self, self.streams)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
@@ -132,6 +134,7 @@ class Agent(AgentContext):
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
         await self.live.start()
+        await self.directories.start()
         await self.ingestor.start()
         await self.watches.start()
         self.enrollment.start()
@@ -380,6 +383,7 @@ class Agent(AgentContext):
         if self.stage >= Stage.CORE:
             await self.ingestor.stop()
         self.live.close()
+        self.directories.replicas.close()
         if self.stage >= Stage.SESSIONS:
             await self.sessions.stop()
         if self.stage >= Stage.TRANSFERS:

@@ -15,6 +15,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.lookup import kept_versions, require_plain
 from node.api.reader import open_blob, release_blob
+from node.directories.marks import is_directory
 from node.ipc.errors import ApiError
 from node.live import marks
 from protocol.clock import modified_ns, stamp_ms
@@ -34,7 +35,8 @@ READS_MAX = 2  # the second follows the retraction of a damaged part, and fetche
 
 async def versions_until(agent: Agent, name: str, until_seconds: float) -> list[Record]:
     """Return the versions and complete snapshots from before a Unix time, newest first. Raises ApiError."""
-    kept = [each if marks.is_paged(each) else require_plain(each) for each in await kept_versions(agent, name)]
+    kept = await kept_versions(agent, name)
+    kept = [each if marks.is_paged(each) or is_directory(each) else require_plain(each) for each in kept]
     earlier = [each for each in kept if _seconds(each) <= until_seconds]
     if not earlier:
         whole = [each for each in kept if not is_composite(each.name) or agent.core.streams.whole(each)]

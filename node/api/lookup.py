@@ -5,12 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
+from glob import escape
 from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
 from node.api.resumable import FILE, NEVER, suitability
-from node.api.snapshots import as_file, in_one_piece, newest_record, visible_artifacts
+from node.api.snapshots import (
+    as_file,
+    described,
+    in_one_piece,
+    is_folder_snapshot,
+    newest_record,
+    stream_names,
+    visible_artifacts,
+)
+from node.directories.marks import is_directory, original_of
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
 from protocol import effects as f
@@ -60,9 +70,9 @@ def newest_version(agent: Agent, name: str) -> Record:
 
 
 def newest_file(agent: Agent, name: str) -> Record:
-    """Like `newest_version`, but return the newest snapshot of a database or log that is too large for those."""
+    """Like `newest_version`, but return the snapshot of a directory, or of a database or log without those."""
     record = as_file(agent, newest_of(agent, name))
-    return record if marks.is_paged(record) else require_plain(record)
+    return record if marks.is_paged(record) or is_directory(record) else require_plain(record)
 
 
 def require_plain(record: Record) -> Record:
@@ -96,7 +106,7 @@ async def kept_versions(agent: Agent, name: str) -> list[Record]:
     is_visible = agent.fleet.kind_of(name) is not None and not is_composite(name)
     own = live_versions(agent, name) if is_visible else []
     snapshots = agent.core.streams.snapshots(called(name)) if is_visible and "/" in name else []
-    snapshots = [index for index in snapshots if is_shared(index) or not is_folder(name)]
+    snapshots = [index for index in snapshots if is_folder_snapshot(index) or not is_folder(name)]
     kept = {(record.hlc, record.origin): record for record in [*snapshots, *own, *apart, *own[:1]]}
     if not kept:
         raise not_found(name)
@@ -122,10 +132,13 @@ async def version_by_digest(agent: Agent, name: str, beginning: str) -> Record:
 async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
     """List the conflict copies of a name."""
     found = await agent.manifest.queries.beginning(f"{name}~")
+    found = [record for record in found if record.conflict_of == name]
+    streams = await stream_names(agent, f"{escape(called(name))}~*") if "/" in name else []
+    newest = filter(None, (newest_record(agent, stream) for stream in streams))
+    found += [index for index in newest if is_directory(index) and original_of(index) == called(name)]
     return [
-        {"name": record.name, "size": record.size, "origin": record.origin}
-        for record in found
-        if record.conflict_of == name
+        {"name": artifact_name(each.name), "size": described(agent, each)["size"], "origin": each.origin}
+        for each in found
     ]
 
 
@@ -139,7 +152,9 @@ async def newest_matching(agent: Agent, glob: str) -> str:
     rank = partial(_rank, agent, glob)
     async for page in visible_artifacts(agent, glob.rstrip("/")):
         fit = (listed.record for listed in page if _is_whole(agent, listed.record))
-        among = (record for record in fit if is_folder(record.name) or is_shared(record) or not glob.endswith("/"))
+        among = (
+            record for record in fit if is_folder(record.name) or is_folder_snapshot(record) or not glob.endswith("/")
+        )
         newest = nlargest(NEWEST_TRIED, [*newest, *among], key=rank)
     if not newest:
         raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
@@ -158,7 +173,7 @@ async def newest_matching(agent: Agent, glob: str) -> str:
 
 def _is_within_reach(agent: Agent, record: Record) -> bool:
     """Whether a node that is up stores this version or originally wrote it."""
-    if is_shared(record):  # `get` falls back to an earlier save of the name
+    if is_folder_snapshot(record):  # `get` falls back to an earlier save of the name
         return any(map(agent.core.streams.is_available, agent.core.streams.snapshots(called(record.name))))
     if is_composite(record.name):
         return agent.core.streams.is_available(record)
@@ -176,7 +191,7 @@ def _rank(agent: Agent, glob: str, record: Record) -> tuple[int, object, object]
 def _is_whole(agent: Agent, record: Record) -> bool:
     if is_shared(record):
         return agent.core.streams.whole(record) is not None
-    return not (record.conflict_of or is_incomplete(record.name))
+    return not (original_of(record) or is_incomplete(record.name))
 
 
 async def trash_logged(agent: Agent, versions: Iterable[Record], reason: TrashReason) -> None:

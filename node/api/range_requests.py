@@ -17,6 +17,7 @@ from node.api.permissions import require_readable
 from node.api.saves import all_files, meant_save
 from node.api.snapshots import newest_record
 from node.api.trees import Item, Tree, archive_tree, children, file_tree, save_tree, snapshot_tree
+from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from node.ipc.interface import JsonObject
@@ -134,9 +135,12 @@ class RangeRequests:
 
     def _in_reach(self, newest: Record) -> Record:
         """Return the newest snapshot that can be assembled. A writer that is lost leaves its last ones unfinished."""
-        if not (is_composite(newest.name) and newest.kind == WATCH_KIND):
+        if is_directory(newest):
+            snapshots = self._agent.directories.snapshots(called(newest.name))
+        elif is_composite(newest.name) and newest.kind == WATCH_KIND:
+            snapshots = snapshots_of(self._agent.core.streams, called(newest.name))
+        else:
             return newest
-        snapshots = snapshots_of(self._agent.core.streams, called(newest.name))
         return next((index for index in snapshots if is_reachable(self._agent, index)), newest)
 
     async def _tree(self, record: Record, user: int) -> Tree:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
+from node.api.snapshots import is_folder_snapshot
 from protocol.names import called, is_folder
-from protocol.shares.records import is_shared
 from protocol.values import SNAPSHOT_MARK, Record
 
 NEVER, SIDE_FILE, DATABASE, FILE, DIRECTORY = range(5)
@@ -35,7 +35,7 @@ def suitability(record: Record, glob: str, holds_checkpoints: bool) -> int:
     is_asked = not asked.endswith("*") or bool(_LOG.fullmatch(asked.strip("*")))
     if _LOG.fullmatch(last):
         return SIDE_FILE if is_asked else NEVER
-    if is_folder(record.name) or is_shared(record):
+    if is_folder(record.name) or is_folder_snapshot(record):
         return DIRECTORY
     if _SIDE_FILE.fullmatch(last):
         return SIDE_FILE if is_asked or not (holds_checkpoints or "checkpoint" in glob) else NEVER

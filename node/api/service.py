@@ -11,6 +11,7 @@ from node.api.handlers.adoption import AdoptionHandler
 from node.api.handlers.broadcast import BroadcastHandler
 from node.api.handlers.config import ConfigHandler
 from node.api.handlers.conflict import ConflictHandler
+from node.api.handlers.directories import DirectoryHandler
 from node.api.handlers.find import FindHandler
 from node.api.handlers.get import GetHandler
 from node.api.handlers.listing import ListingHandler
@@ -45,18 +46,21 @@ class Service(AgentApi):
 
     def __init__(self, agent: Agent, notices: Callable[[], JsonObject] = dict, page: Page | None = None) -> None:
         self._agent = agent
-        policy, conflict, unprotected = PolicyHandler(agent), ConflictHandler(agent), UnprotectedHandler(agent)
+        policy, unprotected = PolicyHandler(agent), UnprotectedHandler(agent)
+        self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
+        directories = DirectoryHandler(agent, self._put)
+        conflict = ConflictHandler(agent, directories)
         transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
         listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected)
         status = StatusHandler(agent, policy, conflict, unprotected, transport, notices)
-        self._put, runs = PutHandler(agent, policy), RunsHandler(agent, notices)
         self.runs = runs.runs
         self._handlers = {
             "adoption": AdoptionHandler(agent),
-            "broadcast": BroadcastHandler(agent, policy),
+            "broadcast": BroadcastHandler(agent, policy, directories),
             "config": ConfigHandler(agent),
             "conflict": conflict,
             "dashboard": SimpleNamespace(page=page),
+            "directories": directories,
             "find": FindHandler(agent),
             "get": GetHandler(agent),
             "listing": listing,
@@ -90,7 +94,8 @@ class Service(AgentApi):
         return method
 
     def record_name(self, name: str) -> str:
-        return record_name(self._agent.manifest, name)
+        found, plain = record_name(self._agent.manifest, name), name.rstrip("/")
+        return plain if found.endswith("/") and self._agent.directories.snapshots(plain) else found
 
     def close(self) -> None:
         self._put.close()

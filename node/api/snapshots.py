@@ -8,13 +8,14 @@ from collections.abc import AsyncIterator, Collection
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
+from node.directories.marks import is_directory
 from node.ipc.folder_names import record_name
 from node.live.marks import LARGE_MARK
 from node.watch.history import snapshots_of
 from protocol.clock import stamp_ms
 from protocol.composites import artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
-from protocol.names import INDEX_KIND, called, is_composite, is_folder
+from protocol.names import INDEX_KIND, called, folder_name, is_composite, is_folder
 from protocol.placement.lanes import in_filter
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.shares.records import is_shared
@@ -49,8 +50,15 @@ def newest_record(agent: Agent, name: str) -> Record | None:
     snapshot = newest_snapshot(agent, called(name))
     if snapshot is not None and is_shared(snapshot) and plain:
         return snapshot if _outranks(agent, snapshot, plain[0]) else plain[0]
-    candidates = plain if is_folder(name) and (plain or not (snapshot and is_shared(snapshot))) else [*plain, snapshot]
+    if snapshot is not None and is_directory(snapshot):
+        plain += [each for each in agent.manifest.versions(folder_name(called(name)))[:1] if each.state is State.LIVE]
+    candidates = plain if is_folder(name) and not (snapshot and is_folder_snapshot(snapshot)) else [*plain, snapshot]
     return max(filter(None, candidates), key=lambda record: record.order, default=None)
+
+
+def is_folder_snapshot(record: Record) -> bool:
+    """Whether a record is a snapshot that takes the place of a directory's archive."""
+    return is_shared(record) or is_directory(record)
 
 
 def _outranks(agent: Agent, share: Record, version: Record) -> bool:
@@ -71,7 +79,7 @@ def save_facts(agent: Agent, record: Record) -> r.SaveFacts:
 
 def in_one_piece(agent: Agent, record: Record) -> Record:
     """Return the newest plain version in place of a snapshot, if there is one. A small database has both."""
-    has_both = is_composite(record.name) and not is_shared(record)
+    has_both = is_composite(record.name) and not is_folder_snapshot(record)
     plain = agent.manifest.versions(called(record.name))[:1] if has_both else ()
     return plain[0] if plain and plain[0].state is State.LIVE else record
 
@@ -139,16 +147,22 @@ def is_save(agent: Agent, name: str) -> bool:
     return any(map(is_shared, agent.core.streams.snapshots(name)))
 
 
+def has_folder_snapshots(agent: Agent, name: str) -> bool:
+    """Whether a visible name has snapshots of a directory, or a checkpoint of several hosts."""
+    return any(map(is_folder_snapshot, agent.core.streams.snapshots(name)))
+
+
 def is_replaced(agent: Agent, record: Record, streams: Collection[str]) -> bool:
     """Whether `listed_streams` covers the name of a plain version."""
     name = called(record.name)
-    return name in streams and (name == record.name or is_save(agent, name))
+    return name in streams and (name == record.name or has_folder_snapshots(agent, name))
 
 
 async def listed_streams(agent: Agent, names: list[str]) -> AsyncIterator[Listed]:
     """Yield the newest version of each of these streams, which may be a plain version of the same name."""
     for name in names:
-        if record := newest_record(agent, record_name(agent.manifest, name) if is_save(agent, name) else name):
+        stored = record_name(agent.manifest, name) if has_folder_snapshots(agent, name) else name
+        if record := newest_record(agent, stored):
             yield Listed(record, copies_of(agent, record))
         await asyncio.sleep(0)  # a snapshot may have thousands of parts
 

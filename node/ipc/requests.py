@@ -106,6 +106,19 @@ ROUTES: Mapping[str, Route] = {
         },
         takes_user=True,
     ),
+    "put_directory": Route(
+        "directories",
+        {
+            "kind": _TEXT,
+            "artifact": _TEXT,
+            "source": _TEXT,
+            "mark": Argument(int),
+            "wait_copies": _COPIES,
+            "domains": _COPIES,
+            "timeout_seconds": _SECONDS,
+        },
+        takes_user=True,
+    ),
     "share_host": Route("shares", {"name": _WORD}),
     "share": Route(
         "shares",

@@ -194,6 +194,10 @@ class EpochWriter:
         if epoch == self.epoch:
             self._unindexed = {added for added in sorted(self._unindexed) if added > number}
 
+    def abandon(self) -> None:
+        """Give up the snapshot that was being built, so that its parts may be pruned."""
+        self._unindexed = set()
+
     # --- pruning ---
 
     def prune(self, policy: KeepPolicy, ended: bool = False) -> list[Declare]:

@@ -32,12 +32,16 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
     For a directory artifact, pass its `listing`. An archive has no modes for directories that contain files, so a
     private subdirectory makes the whole replica private.
     """
+    return umask_meta_above(root, original, {e.path.rpartition("/")[0] for e in listing.entries} if listing else ())
+
+
+def umask_meta_above(root: Path, original: Path, inner: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    """Like `umask_meta`, given the relative paths of the directories in the original that have entries."""
     above_root = set(real_root(root).parents)
     original = Path(os.path.realpath(original))
     directories = {parent for parent in original.parents if parent not in above_root}
-    if listing is not None:
-        inner = {entry.path.rpartition("/")[0] for entry in listing.entries} - {""}
-        directories.update(original / parent for path in inner for parent in (Path(path), *Path(path).parents[:-1]))
+    for path in map(Path, filter(None, inner)):
+        directories.update(original / parent for parent in (path, *path.parents[:-1]))
     umask = _denied_by(directories)
     return ((UMASK, f"{umask:03o}"),) if umask else ()
 

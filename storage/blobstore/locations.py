@@ -57,6 +57,7 @@ class Places:
         self._by_digest: Multimap[Digest, Place] = Multimap()
         self._removed: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
         self._linked: OrderedDict[str, None] = OrderedDict()  # paths that spore recently created
+        self.derived: dict[str, Place] = {}  # directories that were assembled from snapshots; none counts as a copy
         self.prove: Callable[[Place], Place | None] = _nothing  # hashes a file whose stat changed (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
 
@@ -73,7 +74,7 @@ class Places:
     def at(self, path: str) -> Place | None:
         with self._lock:
             recent = self._recent.get(path)
-        return recent or self._lookups.place_at(path)
+        return recent or self._lookups.place_at(path) or self.derived.get(path)
 
     def is_recent(self, path: str) -> bool:
         """Return whether a path has a location that may not be committed yet."""

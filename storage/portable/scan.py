@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterable
+from hashlib import blake2b
 
 from .headers import Entry
 from .link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
@@ -12,6 +13,7 @@ from .tar_format import stays_inside
 
 MODE_MASK = 0o777  # setuid, setgid and sticky bits are never replicated
 LEFT_OUT_MAX = 1_000  # bounds the memory for paths that cannot be archived
+MANY_FILES = 1_000  # from this count up, a client asks the agent to store a directory as a snapshot
 NO_FILE = "is not a regular file"
 
 Scanned = tuple[Entry, int, int]  # with inode and mtime in nanoseconds, both 0 unless the entry is a regular file
@@ -59,6 +61,27 @@ def _scan_one(top: str, above: str, found: list[Scanned], waiting: list[str], le
             except FileNotFoundError:
                 continue
     return count
+
+
+def outline(top: str) -> tuple[int, int]:
+    """Return the number of files below `top`, and a mark of its directories. Reads no file's stat. Raises OSError.
+
+    Two processes that get the same mark see the same directories, even if they have different mounts.
+    """
+    count, mark, waiting = 0, 0, [top]
+    while waiting:
+        mark ^= folder_mark(os.lstat(folder := waiting.pop()))
+        with os.scandir(folder) as names:
+            for name in names:
+                if name.is_dir(follow_symlinks=False):
+                    waiting.append(name.path)
+                else:
+                    count += 1
+    return count, mark
+
+
+def folder_mark(status: os.stat_result) -> int:
+    return int.from_bytes(blake2b(b"%d %d" % (status.st_dev, status.st_ino), digest_size=6).digest(), "big")
 
 
 def resolve_links(top: str, entries: Iterable[Entry], left_out: dict[str, str]) -> dict[str, LinkTarget]:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from .errors import DamagedError, FileError
 from .headers import BLOCK, ZEROS, header, padding
 from .link_targets import LinkTarget
-from .scan import MODE_MASK, Scanned, in_archive_order, resolve_links, scan
+from .scan import MANY_FILES, MODE_MASK, Scanned, in_archive_order, outline, resolve_links, scan
 from .sqlite_files import SIDECARS
 from .tar_format import ENTRIES_MAX, offsets, trailer
 
@@ -27,6 +27,17 @@ def encode_source_path(path: Path) -> str:
     """Percent-encode an absolute path for the metadata field `source`, which distinguishes files of the same name."""
     encoded = quote(os.fsencode(path))
     return encoded if len(encoded) <= SOURCE_PATH_MAX else f"...{encoded[-SOURCE_PATH_MAX:]}"
+
+
+def snapshot_request(folder: Path, kind: str, name: str) -> dict[str, object] | None:
+    """Return the arguments of `put_directory`, or None if a directory has few files or cannot be listed."""
+    path = Path(os.path.realpath(folder))
+    try:
+        count, mark = outline(str(path))
+    except OSError:
+        return None
+    source = encode_source_path(path)
+    return {"kind": kind, "artifact": name, "source": source, "mark": mark} if count >= MANY_FILES else None
 
 
 def changed_error(source: object) -> DamagedError:

@@ -75,6 +75,7 @@ LAYERS = {
         live
         mirror
         transfer watch
+        directories
         backup
         agent
         api

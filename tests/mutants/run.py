@@ -29,6 +29,7 @@ from corruption import CORRUPTION_MUTANTS
 from data_loss import DATA_LOSS_MUTANTS
 from datapath import DATAPATH_MUTANTS
 from deltas import DELTA_MUTANTS
+from directories import DIRECTORY_MUTANTS
 from enrollment import ENROLLMENT_MUTANTS
 from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
@@ -86,6 +87,7 @@ ALL = (
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *WATCH_MUTANTS,
+    *DIRECTORY_MUTANTS,
     *STREAM_MUTANTS,
     *SIMULATED_SHARE_MUTANTS,
     *SHARE_MUTANTS,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.handlers.directories import DirectoryHandler
 from node.api.handlers.policy import PolicyHandler
 from node.api.lookup import ask_core, newest_file
 from node.api.snapshots import described, holdings_of, split_holders
@@ -16,7 +17,7 @@ from protocol.clock import stamp_ms
 from protocol.composites import artifact_name
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import Kind
-from protocol.names import called
+from protocol.names import called, is_composite
 from protocol.replication.broadcast_time import bound
 from protocol.replication.control_records import broadcast_name, version_meta
 from protocol.values import Holding, NodeId, Record
@@ -30,9 +31,11 @@ class BroadcastHandler:
 
     agent: Agent
     policy: PolicyHandler
+    directories: DirectoryHandler
 
     async def broadcast(self, name: str) -> r.Delivery:
         """Declare that every eligible node must hold the newest version of this name."""
+        name = await self.directories.as_archive(name)
         record, kind = newest_file(self.agent, name), self.agent.fleet.kind_of(name)
         await ask_core(self.agent, lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
         if marks.is_paged(record) and kind is not None:  # one snapshot would be pruned within a minute
@@ -86,7 +89,7 @@ class BroadcastHandler:
 
     def _holdings(self, record: Record) -> list[Holding]:
         """Return who has a version or, for a stream, a whole snapshot that is no older than the one broadcast."""
-        if not marks.is_paged(record):
+        if not is_composite(record.name):
             return list(self.agent.manifest.holdings(record.digest))
         declared = self.agent.manifest.versions(broadcast_name(called(record.name)))
         recent = self.agent.core.streams.snapshots(called(record.name))[:SNAPSHOTS_MAX]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.handlers.directories import DirectoryHandler
 from node.api.live_reader import Segments
 from node.api.lookup import ask_core, newest_file
 from node.api.put_source import Meta
@@ -38,6 +39,7 @@ class ConflictHandler:
     """Handles `spore get --here`, which replaces a user's outdated file with the newest version."""
 
     agent: Agent
+    directories: DirectoryHandler
 
     async def conflict_status(self) -> JsonObject:
         """Return the totals of conflict copies in the cluster and this node's outdated paths, for `status`."""
@@ -75,6 +77,7 @@ class ConflictHandler:
 
     async def here(self, name: str) -> r.Here:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
+        name = await self.directories.as_archive(name)
         record = newest_file(self.agent, name)
         if marks.is_paged(record):
             return await self._follow_stream(name, record)

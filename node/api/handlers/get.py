@@ -14,20 +14,23 @@ from blake3 import blake3
 
 from node.agent.agent import Agent
 from node.api import responses as r
+from node.api.directory_reader import DirectoryCopy, read_directory
 from node.api.live_reader import is_skipped, read_snapshot, skipped_warning, versions_to_try, versions_until
 from node.api.lookup import newest_matching, newest_of, newest_version, require_plain, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
 from node.api.saves import meant_save, members_of, read_shared
+from node.api.snapshots import newest_record
 from node.bulk.range_reader import SourceFailedError
 from node.bulk.remote_ranges import RemoteReader
+from node.directories.marks import is_directory
 from node.ipc.errors import ApiError
 from node.ipc.interface import JsonObject
 from node.live import marks
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, code_of, reason_of
 from protocol.names import called, folder_name, is_folder
-from protocol.values import Record, State
+from protocol.values import Record
 from storage.archive.layout import Layout, read_listing
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
@@ -69,7 +72,7 @@ class GetHandler:
             if user:
                 await require_readable(self.agent, around[0], user, around[1])
             return await self._get_from_folder(*around)
-        if not self.agent.ingestor.live.newest(called(record.name)):
+        if not (is_directory(record) or self.agent.ingestor.live.newest(called(record.name))):
             return await self._read(record, user, early=not is_chosen)  # a failed choice is retried before any byte
         kept = await versions_until(self.agent, name, math.inf)
         return await self._read_first([each for each in kept if not each.conflict_of] or [record], user)
@@ -94,6 +97,8 @@ class GetHandler:
     async def _read(self, record: Record, user: int, early: bool = False) -> tuple[r.Get, Blocks]:
         if marks.is_paged(record):
             return await read_snapshot(self.agent, record)
+        if is_directory(record):
+            return await read_directory(self.agent, record)
         require_plain(record)
         if user:
             await require_readable(self.agent, record, user)
@@ -114,28 +119,37 @@ class GetHandler:
             for member in await members_of(self.agent, save):
                 yield member._asdict()
             return
-        record = newest_version(self.agent, name)
-        if not is_folder(record.name):
+        record = newest_of(self.agent, name)
+        record = record if is_directory(record) else newest_version(self.agent, name)
+        if not (is_folder(record.name) or is_directory(record)):
             raise ApiError(f"{name} is a file, not a directory; see `spore where`", code=Code.INVALID_REQUEST)
-        away = await self._remote_listing(record)
-        if away is not None:
+        if (away := await self._remote_listing(record)) is not None:
             layout, _ = away
         else:
-            copy = await open_copy(self.agent, record)
-            try:
-                layout = await asyncio.to_thread(_layout, copy.blob)
-            finally:
-                copy.close()
+            layout, copy = await self._opened(record)
+            copy.close()
         for entry in layout.listing.entries:
             yield {field: getattr(entry, field) for field in ("path", "size", "mode", "type", "target")}
+
+    async def _opened(self, record: Record) -> tuple[Layout, Copy | DirectoryCopy]:
+        """Open a directory, and return the layout of its archive."""
+        if is_directory(record):
+            snapshot = await DirectoryCopy.open(self.agent, record, whole=False)
+            return snapshot.layout, snapshot
+        copy = await open_copy(self.agent, record)
+        try:
+            return await asyncio.to_thread(_layout, copy.blob), copy
+        except BaseException:
+            copy.close()
+            raise
 
     def _folder_around(self, name: str) -> tuple[Record, str] | None:
         """Return the directory artifact that would contain this name, and the path inside it."""
         parts = name.split("/")
         for count in range(len(parts) - 1, 1, -1):
-            known = self.agent.manifest.versions(folder_name("/".join(parts[:count])))
-            if known and known[0].state is State.LIVE:
-                return known[0], "/".join(parts[count:])
+            known = newest_record(self.agent, folder_name("/".join(parts[:count])))
+            if known is not None and (is_folder(known.name) or is_directory(known)):
+                return known, "/".join(parts[count:])
         return None
 
     async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, Blocks]:
@@ -144,9 +158,9 @@ class GetHandler:
             entry, offset = _file_in(away[0], record, path)
             downloaded = await asyncio.to_thread(self._download, away[1], entry.size, offset)
             return await self._file_facts(record, entry, downloaded, 0)
-        copy = await open_copy(self.agent, record)
+        layout, copy = await self._opened(record)
         try:
-            entry, offset = _file_in(await asyncio.to_thread(_layout, copy.blob), record, path)
+            entry, offset = _file_in(layout, record, path)
         except BaseException:
             copy.close()
             raise
@@ -157,7 +171,7 @@ class GetHandler:
 
         Returns None if the directory is small or its holders cannot be dialled. The caller then fetches all of it.
         """
-        if record.size <= CHUNK_BYTES or self.agent.core.ctx.holds(record.digest):
+        if record.size <= CHUNK_BYTES or is_directory(record) or self.agent.core.ctx.holds(record.digest):
             return None
         elsewhere = other_holders(self.agent, record)
         try:
@@ -182,9 +196,7 @@ class GetHandler:
             raise ApiError(f"the file cannot be fetched: {error}", code=code_of(error)) from error
         return downloaded
 
-    async def _file_facts(
-        self, record: Record, entry: Entry, source: Copy | Downloaded, offset: int
-    ) -> tuple[r.Get, Blocks]:
+    async def _file_facts(self, record: Record, entry: Entry, source: Source, offset: int) -> tuple[r.Get, Blocks]:
         hasher = blake3()
         try:
             async for piece in _blocks(source, entry.size, offset):
@@ -216,6 +228,9 @@ class Downloaded:
         self.file.close()
 
 
+Source = Copy | DirectoryCopy | Downloaded
+
+
 def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
     """Return a file's entry and its offset in the archive. Raises ApiError."""
     for index, entry in enumerate(layout.listing.entries):
@@ -237,7 +252,7 @@ def _layout(blob: Blob) -> Layout:
         raise ApiError(reason_of(error)) from error
 
 
-async def _blocks(source: Copy | Downloaded, size: int, offset: int) -> AsyncIterator[memoryview]:
+async def _blocks(source: Source, size: int, offset: int) -> AsyncIterator[memoryview]:
     """Yield a range in blocks. Each block is valid only until the next one is requested."""
     buffer, done = memoryview(bytearray(min(CHUNK_BYTES, size))), 0
     while done < size:
@@ -246,7 +261,7 @@ async def _blocks(source: Copy | Downloaded, size: int, offset: int) -> AsyncIte
         done += count
 
 
-async def _pieces(source: Copy | Downloaded, size: int, offset: int) -> AsyncIterator[bytes]:
+async def _pieces(source: Source, size: int, offset: int) -> AsyncIterator[bytes]:
     """Yield a range for the response, then close the source."""
     try:
         async for piece in _blocks(source, size, offset):

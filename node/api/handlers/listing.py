@@ -15,6 +15,7 @@ from node.api.snapshots import (
     copies_of,
     described,
     holdings_of,
+    is_folder_snapshot,
     is_replaced,
     listed_streams,
     newest_record,
@@ -23,6 +24,7 @@ from node.api.snapshots import (
     stream_names,
     visible_artifacts,
 )
+from node.directories.marks import original_of
 from protocol.clock import modified_ns
 from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
@@ -130,8 +132,8 @@ class ListingHandler:
             "copies": listed.copies if record is listed.record else copies_of(self.agent, record),
             "kind": record.kind,
             "state": "incomplete" if save.get("incomplete") else record.state.name.lower(),
-            "set_apart_from": record.conflict_of,
-            "folder": is_folder(record.name) or bool(save) or (is_stream and record.kind == WATCH_KIND),
+            "set_apart_from": original_of(record),
+            "folder": is_folder(record.name) or is_folder_snapshot(record) or (is_stream and record.kind == WATCH_KIND),
         }
         return {**row, "stream": True, **save} if is_stream else row
 

@@ -15,6 +15,7 @@ from node.agent.trash import glob_matches, is_glob
 from node.api import responses as r
 from node.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
 from node.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
+from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
 from node.live import marks
@@ -77,7 +78,8 @@ class RemovalHandler:
         """Delete one snapshot of a database or log, unless it is the only one or a later one needs its pages."""
         agent, position = self.agent, position_of(index.name)
         others = [each for each in agent.core.streams.snapshots(name) if each != index]
-        may_go = (marks.is_paged(index) or is_shared(index)) and any(map(agent.core.streams.whole, others))
+        is_version = marks.is_paged(index) or is_shared(index) or is_directory(index)
+        may_go = is_version and any(map(agent.core.streams.whole, others))
         epoch = agent.core.streams.epochs(name)[position.epoch]
         if is_shared(index):
             self._check_stream(name)
@@ -122,7 +124,8 @@ class RemovalHandler:
         live = [record for record in named if record.state is State.LIVE and is_plain(record)]
         plain = pattern.removesuffix("/")
         if snapshot := newest_snapshot(self.agent, plain):
-            live = [record for record in live if record.name != plain] + [newest_record(self.agent, plain) or snapshot]
+            newest = newest_record(self.agent, plain) or snapshot
+            live = [record for record in live if record.name not in (plain, newest.name)] + [newest]
         if live or not plain or (named and is_glob(plain)):  # repeating `rm 'a[1]'` must not delete `a1`
             for record in live:
                 yield self._row(record, "name")
@@ -130,7 +133,7 @@ class RemovalHandler:
         async for record in self._listed(plain if is_glob(plain) else f"{escape(plain)}/*"):
             if not is_glob(plain):
                 yield self._row(record, "prefix")
-            elif plain == pattern or is_folder(record.name):
+            elif plain == pattern or is_folder(record.name) or is_directory(record):
                 yield self._row(record, "glob")
 
     def _outlives_expiry(self, record: Record) -> bool:
@@ -145,9 +148,7 @@ class RemovalHandler:
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)
-        row = r.MatchRow(
-            name=facts["name"], digest=facts["digest"], size=facts["size"], folder=is_folder(record.name), match=match
-        )
+        row = r.MatchRow(**facts, folder=is_folder(record.name) or is_directory(record), match=match)
         return {**row, "stream": True} if is_composite(record.name) else row
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
@@ -173,7 +174,11 @@ class RemovalHandler:
         if is_composite(name):
             raise not_found(name)
         await trash_logged(self.agent, live_versions(self.agent, name), TrashReason.DELETED)
-        current, stream = self.agent.core.ctx.current(name), name.rstrip("/")
+        stream = name.rstrip("/")
+        if self.agent.directories.snapshots(called(stream)):
+            stream = called(stream)
+            await self.agent.directories.replicas.complete(stream)
+        current = self.agent.core.ctx.current(name)
         plain = [current] if current is not None and current.state is State.LIVE else []
         snapshots = self.agent.core.streams.snapshots(stream) if "/" in stream else []
         newest = max(filter(None, [*plain, newest_snapshot(self.agent, stream)]), key=lambda r: r.order, default=None)

@@ -16,11 +16,10 @@ from pathlib import Path
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.put_source import source_meta
-from node.api.snapshots import is_plain, newest_record, newest_snapshot, stream_names
+from node.api.snapshots import is_folder_snapshot, is_plain, newest_record, newest_snapshot, stream_names
 from node.ipc.folder_names import record_name
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
 from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name
-from protocol.shares.records import is_shared
 from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
@@ -63,7 +62,7 @@ class ResolveHandler:
     def _resolved(self, name: str, match: str) -> r.Resolved:
         plain = name.rstrip("/")
         snapshot = newest_snapshot(self.agent, plain)
-        stream = snapshot is not None and not is_shared(snapshot)
+        stream = snapshot is not None and not is_folder_snapshot(snapshot)
         return {"name": plain if stream else name, "match": match, "stream": stream, "names": [], "message": ""}
 
     def _kinds(self) -> Iterable[Kind]:

@@ -15,11 +15,13 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from node.agent.agent import Agent
+from node.api.directory_reader import DirectoryCopy
 from node.api.live_reader import SnapshotCopy
 from node.api.lookup import require_plain
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy
 from node.api.snapshots import as_file, described, visible_artifacts
+from node.directories.marks import is_directory
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
@@ -59,7 +61,7 @@ class RpcConnection:
     def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
         self._context, self._user, self._sock = agent, user, sock
         self._pages: AsyncIterator[list[Listed]] | None = None
-        self._copy: Copy | SnapshotCopy | None = None
+        self._copy: Copy | SnapshotCopy | DirectoryCopy | None = None
         self._flow: Flow | None = None
         self._seen: dict[str, JobStatus] = {}  # by slot; a record's pages may arrive after the record
 
@@ -152,7 +154,7 @@ class RpcConnection:
         while not rows and (page := await anext(self._pages, None)) is not None:
             for record in (as_file(self._context, listed.record) for listed in page):
                 holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
-                name = called(record.name) + ".tar" * is_folder(record.name)
+                name = called(record.name) + ".tar" * (is_folder(record.name) or is_directory(record))
                 rows.append([name, described(self._context, record)["size"], record.digest.hex(), record.name, holders])
         return {"page": rows}
 
@@ -166,7 +168,8 @@ class RpcConnection:
                 require_plain(found[0])
             if self._user:
                 await require_readable(self._context, found[0], self._user)
-            self._copy = await (SnapshotCopy.open if marks.is_paged(found[0]) else open_copy)(self._context, found[0])
+            opener = SnapshotCopy.open if marks.is_paged(found[0]) else open_copy
+            self._copy = await (DirectoryCopy.open if is_directory(found[0]) else opener)(self._context, found[0])
         buffer = bytearray(min(size, READ_BYTES_MAX))
         return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
 

@@ -68,18 +68,25 @@ def put(
 
 
 def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> list[dict[str, Any] | CommandError]:
+    from node.workflows.put.directories import put_as_snapshot
     from node.workflows.put.pipeline import Pipeline
 
     line = ProgressLine("put")
     display = _Display(terms, line)
-    pipeline = Pipeline(directory, terms, sources, display.look)
-    display.tally = pipeline.tally
     try:
         with watching(directory, line, display.ask):
+            stored = []
+            for source in sources:
+                display.tally.oldest = source
+                stored.append(put_as_snapshot(directory, terms, source))
+            others = [source for source, outcome in zip(sources, stored, strict=True) if outcome is None]
+            pipeline = Pipeline(directory, terms, others, display.look)
+            display.tally = pipeline.tally
             pipeline.run()
     finally:
         line.clear()
-    return [pipeline.outcomes[index] for index in range(pipeline.tally.files)]
+    sent = (pipeline.outcomes[index] for index in range(len(others)))
+    return [next(sent) if outcome is None else outcome for outcome in stored]
 
 
 class _Display:

@@ -1,0 +1,137 @@
+"""Stores a directory of many small files as a snapshot, and converts one to an archive for requests that need it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import unquote_to_bytes
+
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.directory_reader import DirectoryCopy
+from node.api.handlers.put import PutHandler, apply_back_pressure
+from node.api.handlers.shares import needs_one_piece
+from node.api.lookup import TYPED_CHARACTERS, deadline_ms, newest_of
+from node.api.put_source import replaces_other_source, source_meta
+from node.api.snapshots import described
+from node.api.waiting import wait_for_version
+from node.directories import marks
+from node.directories.service import Request
+from node.ipc.errors import ApiError
+from node.ipc.interface import JsonObject, PutRequest
+from protocol.composites import Position, index_name
+from protocol.errors import Code, SporeError, code_of, reason_of
+from protocol.fleet import WATCH_KIND, Kind
+from protocol.gossip.capabilities import STREAMS
+from protocol.names import InvalidNameError, called, check_name, folder_name, name_of
+from protocol.replication.series import series_of
+from protocol.values import Record
+from storage.blobstore.access import real_root
+from storage.errors import FileChangingError
+from storage.portable.sources import changed_error
+
+
+@dataclass(frozen=True)
+class DirectoryHandler:
+    """Handles `put_directory`."""
+
+    agent: Agent
+    puts: PutHandler
+
+    async def put_directory(
+        self,
+        kind: str,
+        artifact: str,
+        source: str,
+        mark: int,
+        wait_copies: int,
+        domains: int,
+        timeout_seconds: float,
+        user: int,
+    ) -> r.Put | JsonObject:
+        """Store a directory that the agent reads itself. An empty response asks the client to send an archive."""
+        agent, known, path = self.agent, self.agent.fleet.kind(kind), Path(os.fsdecode(unquote_to_bytes(source)))
+        name = self._name(known, artifact, max(wait_copies, domains)) if known is not None else ""
+        if not name or not path.is_absolute() or "\0" in str(path):
+            return {}
+        if path.is_relative_to(await asyncio.to_thread(real_root, agent.store.root)):
+            return {}
+        if wait_copies:
+            await apply_back_pressure(agent, timeout_seconds)
+        previous = next(iter(agent.directories.snapshots(name)), None)
+        try:
+            index = await agent.directories.put(Request(name, path, mark, user, source_meta(path)))
+        except (FileChangingError, FileNotFoundError, NotADirectoryError) as error:
+            raise ApiError(str(changed_error(path)), code=Code.FILE_CHANGING) from error
+        except SporeError as error:
+            raise ApiError(reason_of(error)) from error
+        except OSError as error:
+            raise ApiError(f"{path} cannot be read ({error.strerror})", code=code_of(error)) from error
+        if index is None:
+            return {}
+        replaced = _notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
+        try:
+            if wait_copies:
+                await wait_for_version(agent, index, wait_copies, domains, deadline_ms(agent, timeout_seconds))
+        except ApiError as error:
+            # The notice goes first: released clients recognize a timeout by the end of the message.
+            raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None
+        copies = max(agent.core.streams.remote_copies(index), wait_copies) + (not agent.core.ctx.excluded)
+        response = r.Put(**described(agent, index), kind=kind, copies=copies)
+        return {**response, "replaced": replaced} if replaced else response
+
+    def _name(self, kind: Kind, artifact: str, copies: int) -> str:
+        """Return a directory's full name if the policy for it works with snapshots, and otherwise ""."""
+        agent, core, fleet = self.agent, self.agent.core, self.agent.fleet
+        try:
+            name = name_of(kind.name, artifact, agent.node, kind.namespace == "node")
+            check_name(index_name(name, Position("0" * 16, 0)))
+        except InvalidNameError:
+            return ""
+        is_series = bool(kind.newest_kept) and series_of(folder_name(name)) is not None
+        is_deleted_by_rule = is_series or kind.expire_after_seconds is not None or kind.delete == "propagate"
+        if is_deleted_by_rule or kind.name == WATCH_KIND or needs_one_piece(kind, core.streams.is_declared(name)):
+            return ""
+        routings = (core.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
+        has_backups = any(routing.allowed_external_storage for routing in routings)  # programs read `NAME.tar` there
+        has_shared_root = agent.store.shared or any(host.nfs_group for host in fleet.hosts.values())
+        if has_backups or has_shared_root or core.ctx.scope is not None or core.capabilities.lacking(STREAMS):
+            return ""
+        return name if agent.directories.is_free(name) and copies <= fleet.min_copies(kind, agent.node) else ""
+
+    async def as_archive(self, name: str) -> str:
+        """Store a name's newest version as an archive if it is a directory's snapshot. Return its record name."""
+        if not marks.is_directory(index := newest_of(self.agent, name)):
+            return name
+        copy = await DirectoryCopy.open(self.agent, index)
+        try:
+            request = PutRequest(
+                index.kind,
+                marks.archive_name(index),
+                copy.layout.size,
+                copy.layout.listing.mode,
+                origin=index.origin,
+                hlc=index.hlc + 1,  # all nodes that convert it create the same record
+                digest=(await copy.hashes())[0].hex(),
+                meta=json.dumps(sorted([*marks.archive_meta(index), marks.CONVERTED_MARK])),
+                folder=True,
+            )
+            await self.puts.put(request, copy.blocks())
+        finally:
+            copy.close()
+        return request.name
+
+
+def _notice(previous: Record) -> r.Replaced:
+    name, version = called(previous.name), previous.digest.hex()[:TYPED_CHARACTERS]
+    message = (
+        f"this put replaced version {version} of {name}, which came from a different source path; use --name (name= in "
+        f"Python) to keep both under different names; to get the replaced version back, run "
+        f"`spore get {shlex.quote(name)} --version {version}` within 24 hours"
+    )
+    size = dict(previous.meta).get(marks.BYTES, 0)
+    return {"digest": previous.digest.hex(), "size": int(size), "origin": previous.origin, "message": message}

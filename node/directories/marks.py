@@ -1,0 +1,37 @@
+"""The metadata of the snapshots of a directory artifact."""
+
+from __future__ import annotations
+
+from protocol.composites import is_index
+from protocol.fleet import WATCH_KIND
+from protocol.names import called, folder_name
+from protocol.shares.records import is_shared
+from protocol.values import MODIFIED, Record, text_in
+from storage.blobstore.access import UMASK
+
+DIRECTORY_MARK = ("directory", 1)
+BYTES = "size"  # of the archive
+SOURCE = "source"  # a hash of the path that was put
+COPY_OF = "copy_of"  # the original name of a conflict copy
+CONVERTED_MARK = ("converted", 1)  # on an archive: it has the content of the snapshot whose timestamp it follows
+
+
+def is_directory(record: Record) -> bool:
+    """Whether a record is a snapshot of a directory artifact. A guest's scope assumes that a watch is never one."""
+    return (
+        DIRECTORY_MARK in record.meta and is_index(record.name) and record.kind != WATCH_KIND and not is_shared(record)
+    )
+
+
+def original_of(record: Record) -> str:
+    """Return the original name if a version or a snapshot is a conflict copy, else ""."""
+    return text_in(record.meta, COPY_OF) if is_directory(record) else record.conflict_of
+
+
+def archive_name(index: Record) -> str:
+    return folder_name(called(index.name))
+
+
+def archive_meta(index: Record) -> tuple[tuple[str, str | int], ...]:
+    """Return the metadata of a snapshot that an archive of the same content has too."""
+    return tuple(item for item in index.meta if item[0] in (MODIFIED, SOURCE, UMASK))

@@ -1,0 +1,314 @@
+"""Commits the snapshots of directory artifacts, keeps other writers' versions, and prunes. Runs on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakValueDictionary
+
+from node.directories import marks
+from node.directories.replicas import DirectoryReplicas
+from node.runtime.context import AgentContext
+from node.streams.registry import Streams
+from node.streams.writer import StreamWriter, ask_all
+from protocol.clock import age_ms
+from protocol.composites import AFTER, EPOCH_RECORDS_MAX, NEEDS, RETIRED, Meta
+from protocol.errors import SporeError
+from protocol.names import called, folder_name, name_apart
+from protocol.replication.conflicts import are_kept
+from protocol.replication.removals import standing
+from protocol.streams.writer import MODE, KeepPolicy
+from protocol.values import MODIFIED, STAND_IN, Record, text_in
+from storage.blobstore.access import umask_meta_above
+from storage.blobstore.ingest import Accepted
+from storage.blobstore.trash import KEPT_SECONDS, SUPERSEDED_MAX
+
+if TYPE_CHECKING:
+    from node.directories.source import Scan
+    from node.watch.access import Access
+    from storage.snapshots.listing import Listing
+
+AVERAGE_BYTES_MAX = 256 << 10  # with larger files, the costs per file no longer dominate
+CACHED_FILES_MAX = 100_000  # in the listings that are kept between puts: about 30 MB
+IDLE_SECONDS = 6 * 3600.0  # then the next put loads its listing again
+
+
+class Request(NamedTuple):
+    """A directory to store. `mark` is its outline as the client sees it, and `user` is 0 for root and the agent's."""
+
+    name: str
+    path: Path
+    mark: int
+    user: int
+    meta: Meta
+
+
+@dataclass(slots=True)
+class _Session:
+    """The writer of one name, and the listing of its last snapshot."""
+
+    writer: StreamWriter
+    listing: Listing | None = None
+    used_at: float = 0.0
+
+
+class Directories:
+    """The directory artifacts that one agent stores as snapshots."""
+
+    def __init__(self, context: AgentContext, streams: Streams) -> None:
+        self._context, self._streams = context, streams
+        self._sessions: dict[str, _Session] = {}  # the least recently used first
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self.replicas = DirectoryReplicas(context, self._tidy, self._sessions)
+
+    async def start(self) -> None:
+        """Call this before the ingestor starts, whose first scan must recognize the assembled replicas."""
+        await self._context.in_thread(self.replicas.trees.load)
+        self.replicas.start("directories")
+
+    def _lock(self, name: str) -> asyncio.Lock:
+        return self._locks.setdefault(name, asyncio.Lock())
+
+    def snapshots(self, name: str) -> list[Record]:
+        return list(filter(marks.is_directory, self._context.core.streams.snapshots(name)))
+
+    def is_free(self, name: str) -> bool:
+        """Whether a name has nothing but snapshots of a directory."""
+        ctx, snapshots = self._context.core.ctx, self._context.core.streams.snapshots(name)
+        is_live_file = name in self._streams.writers and name not in self._sessions
+        has_versions = any(standing(ctx.versions(each)) for each in (name, folder_name(name)))
+        return not (is_live_file or has_versions) and all(map(marks.is_directory, snapshots))
+
+    # --- putting ---
+
+    async def put(self, request: Request) -> Record | None:
+        """Commit a snapshot locally. None means that the directory needs an archive. Raises SporeError and OSError."""
+        done: asyncio.Future[Record | None] = self._context.loop.create_future()
+
+        async def run() -> None:  # outlives a cancelled request, because its thread uses the session until it stops
+            try:
+                async with self._lock(request.name):
+                    index = await self._put(request, done.cancelled)
+                self._limit_listings()
+            except Exception as error:
+                if not done.done():
+                    done.set_exception(error)
+            else:
+                if not done.done():
+                    done.set_result(index)
+
+        self._context.spawn(run())
+        return await done
+
+    async def _put(self, request: Request, is_cancelled: Callable[[], bool]) -> Record | None:
+        from node.directories.source import NeedsArchive, scan
+        from node.watch.access import Access
+        from node.watch.watch import in_thread
+
+        def scanned() -> tuple[Access, Scan]:
+            access = Access(os.path.realpath(request.path), request.user)
+            with access.opened():
+                return access, scan(access)
+
+        try:
+            access, found = await in_thread(scanned)
+        except (NeedsArchive, OSError):
+            return None
+        is_new = not self.snapshots(request.name)
+        if found.mark != request.mark or not self.is_free(request.name) or (is_new and not await self._pays(found)):
+            return None
+        session = await self._session(request.name)
+        try:
+            return await self._commit(session, request, access, found, is_cancelled)
+        except BaseException as error:
+            session.listing = None
+            session.writer.state.abandon()
+            with suppress(SporeError):
+                await session.writer.prune(self._policy(request.name))
+            if isinstance(error, NeedsArchive | PermissionError):
+                return None
+            raise
+
+    async def _pays(self, found: Scan) -> bool:
+        """Whether the files are small, and this disk can spare the space for both the packs and a plain directory."""
+        can_spare = self._context.blobstore.space.can_spare
+        return found.size <= found.count * AVERAGE_BYTES_MAX and await asyncio.to_thread(can_spare, 2 * found.size)
+
+    async def _session(self, name: str) -> _Session:
+        """Return the session that continues a name's newest snapshot. Another writer's gets a conflict copy first."""
+        view = self._context.core.streams
+        head, session = next(filter(view.whole, self.snapshots(name)), None), self._sessions.get(name)
+        if session is None or session.writer.head != head:
+            await self._close(name)
+            session = _Session(self._streams.open(name, head))
+        self._sessions.pop(name, None)
+        self._sessions[name], session.used_at = session, self._context.loop.time()
+        return session
+
+    async def _commit(
+        self, session: _Session, request: Request, access: Access, found: Scan, is_cancelled: Callable[[], bool]
+    ) -> Record:
+        from node.directories.source import Update, require_unchanged
+        from node.watch.parts import Parts
+        from node.watch.watch import in_thread
+        from storage.snapshots.listing import Listing
+
+        context, writer, head = self._context, session.writer, session.writer.head
+        if (listing := await self._listing(session)) is None:
+            listing = Listing()
+            listing.rewrite()
+
+        def add(content: Accepted, _disposable: bool) -> Future[None]:  # the origin keeps its copy of a put
+            return asyncio.run_coroutine_threadsafe(writer.add(content), context.loop)
+
+        def store() -> tuple[Accepted, Meta] | None:
+            parts = Parts(context.blobstore, listing, add)
+            try:
+                with access.opened():
+                    Update(access, listing, parts, lambda: is_cancelled() or context.ingestor.stopping).apply(found)
+                    if listing.changed:
+                        listing.seal(parts.page)
+                    require_unchanged(access, found)
+            finally:
+                parts.confirm()
+            if not listing.changed:
+                return None
+            facts = ((marks.BYTES, found.archive_size()), ("files", found.count), (MODIFIED, found.mtime_ns))
+            umask = umask_meta_above(context.store.root, request.path, found.occupied())
+            return context.blobstore.accept_bytes(listing.index.encode(), MODE), (*facts, *umask)
+
+        if (sealed := await in_thread(store)) is None:
+            assert head is not None, "a new listing has changed"
+            session.listing = listing
+            return head
+        if head is not None and self._is_foreign(head):
+            await self._set_apart(head)
+        meta = (marks.DIRECTORY_MARK, ("private_to", ""), *sealed[1], *request.meta)
+        index = await writer.commit(sealed[0], [part.digest for part in listing.index.parts.values()], meta)
+        session.listing, listing.changed = listing, False
+        return index
+
+    async def _listing(self, session: _Session) -> Listing | None:
+        """Return the listing of the writer's last snapshot, if each of its parts is here or has enough copies."""
+        from node.directories.archive import SnapshotParts
+
+        view, head = self._context.core.streams, session.writer.head
+        records = view.whole(head) if head else None
+        if head is None or records is None:
+            return None
+        if not all(view.backlog.has_bytes(each.digest) or view.has_copies([each]) for each in records):
+            return None
+        if session.writer.lost():
+            return None
+        if session.listing is not None:
+            return session.listing
+        parts = SnapshotParts(self._context, head)
+        try:
+            return await asyncio.to_thread(parts.listing)
+        except SporeError:
+            return None  # every file is read again
+        finally:
+            parts.close()
+
+    # --- other writers ---
+
+    def _is_foreign(self, record: Record) -> bool:
+        ctx = self._context.core.ctx
+        return ctx.writer(record.origin) != ctx.writer(ctx.node)
+
+    def _name_apart(self, index: Record) -> str:
+        return name_apart(called(index.name), self._context.core.ctx.writer(index.origin))
+
+    async def _set_apart(self, index: Record) -> None:
+        """Keep a writer's last snapshot as `NAME~WRITER`, once. No bytes are copied or sent. Raises SporeError."""
+        from node.directories.archive import SnapshotParts
+
+        context, name = self._context, self._name_apart(index)
+        view, earlier = context.core.streams, self.snapshots(name)
+        # A retirement outlives `spore rm`, so a conflict copy that a user has deleted does not return.
+        ended = context.core.ctx.catalog.below(f"{RETIRED}/{name}", EPOCH_RECORDS_MAX)
+        is_done = any(each.digest == index.digest for each in earlier) or any(r.hlc > index.hlc for r in ended)
+        if is_done or not are_kept(context.core.ctx, called(index.name)) or not view.is_recoverable(index):
+            return
+        parts = SnapshotParts(context, index)
+        try:
+            content = await asyncio.to_thread(lambda: context.blobstore.accept_bytes(parts.content(index), MODE))
+        finally:
+            parts.close()
+        writer, needs = StreamWriter(context, name, next(iter(earlier), None)), (view.whole(index) or [])[:-1]
+        await ask_all(context, writer.state.take_over(needs))
+        meta = tuple(item for item in index.meta if item[0] not in (AFTER, NEEDS, STAND_IN, marks.COPY_OF))
+        await writer.commit(content, [each.digest for each in needs], (*meta, (marks.COPY_OF, called(index.name))))
+        await writer.prune(lambda history: (), ended=True)
+
+    # --- retention ---
+
+    def _policy(self, name: str) -> KeepPolicy:
+        """Keep the kind's `versions`, and for a day those that were replaced from another path or by another node."""
+        view, kind, now_ms = self._context.core.streams, self._context.fleet.kind_of(name), self._context.now_ms()
+
+        def stays(newer: Record, index: Record) -> bool:
+            copies = (each for each in self.snapshots(self._name_apart(index)) if each.digest == index.digest)
+            if newer.origin != index.origin and not all(map(view.is_durable, copies)):
+                return True
+            is_other = len({(each.origin, text_in(each.meta, marks.SOURCE)) for each in (newer, index)}) > 1
+            return is_other and age_ms(newer.hlc, now_ms) < KEPT_SECONDS * 1000
+
+        def kept(history: Sequence[Record]) -> list[Record]:
+            if kind is None or not self._context.core.members.policies_agree():
+                return list(history)
+            replaced = [index for newer, index in pairwise(history) if stays(newer, index)]
+            return [*history[: kind.versions], *replaced[:SUPERSEDED_MAX]]
+
+        return kept
+
+    async def _close(self, name: str) -> None:
+        if (session := self._sessions.pop(name, None)) is not None:
+            await self._streams.close(session.writer, self._policy(name))
+
+    def _limit_listings(self) -> None:
+        """Drop the listings that were used longest ago, until the others fit the limit."""
+        files = 0
+        for name, session in reversed(list(self._sessions.items())):
+            files += session.listing.files if session.listing else 0
+            if files > CACHED_FILES_MAX and not self._lock(name).locked():
+                session.listing = None
+
+    async def _tidy(self, name: str) -> None:
+        """Prune this node's snapshots of a name, and keep its last one if another writer has replaced it."""
+        if (lock := self._lock(name)).locked():
+            return
+        async with lock:
+            context, snapshots, session = self._context, self.snapshots(name), self._sessions.get(name)
+            own = [index for index in snapshots if index.origin == context.node and context.core.streams.whole(index)]
+            archives = standing(context.core.ctx.versions(folder_name(name)))
+            later = [each for each in (*snapshots, *archives) if own and each.order > own[0].order]
+            if session and own and not later and context.loop.time() < session.used_at + IDLE_SECONDS:
+                await session.writer.prune(self._policy(name))
+                return
+            await self._close(name)
+            if later and not any(marks.CONVERTED_MARK in each.meta for each in later):
+                await self._step_back(name, own[0], later)
+            if self._are_outdated(name, snapshots, archives):
+                await self._streams.delete(name)
+
+    async def _step_back(self, name: str, last: Record, later: list[Record]) -> None:
+        """End this node's epochs, so that a writer that continues them may prune them."""
+        if all(map(self._is_foreign, later)):
+            await self._set_apart(last)
+        await StreamWriter(self._context, name, None).prune(lambda history: history, ended=True)
+
+    def _are_outdated(self, name: str, snapshots: list[Record], archives: list[Record]) -> bool:
+        """Whether all snapshots are this node's, and it has since written as many durable archives as are kept."""
+        core, kind = self._context.core, self._context.fleet.kind_of(name)
+        if not snapshots or kind is None or any(index.origin != self._context.node for index in snapshots):
+            return False
+        later = (each for each in archives if each.order > snapshots[0].order and not self._is_foreign(each))
+        return core.members.policies_agree() and sum(core.backlog.enough(each, 0, 0) for each in later) >= kind.versions

@@ -1,0 +1,59 @@
+"""Mutants for directory artifacts that are stored as snapshots."""
+
+from __future__ import annotations
+
+from mutant import CORRUPTING, LOSING, Mutant
+
+_SOURCE, _TREES = "node/directories/source.py", "node/directories/replica_trees.py"
+_TESTS, _AGENTS = "tests/node/directories/test_directory_snapshots.py", "tests/e2e/test_many_files.py"
+
+DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        LOSING,
+        "trusts the stat of a file that is mapped for writing",
+        _SOURCE,
+        "stamp_of(status) if _shows_next_write(fd, status) else 0",
+        "stamp_of(status)",
+        _TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "commits a directory that changed while it was read",
+        _SOURCE,
+        "if scan(access).has_files_of(found):",
+        "if scan(access):",
+        _TESTS,
+    ),
+    Mutant(
+        CORRUPTING,
+        "links a replica's file whose content has changed",
+        _TREES,
+        "(m, _hash_of(content.entry.text)) in known}",
+        "m in old}",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "deletes an assembled directory that a user has changed",
+        _TREES,
+        "if tree.mark == note.mark and not tree.left_out and is_derived:",
+        "if is_derived:",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "replaces an assembled directory that a user changes meanwhile",
+        _TREES,
+        "if was.mark != mark or was.left_out:",
+        "if was.left_out:",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "keeps no conflict copy of another writer's snapshot of a directory",
+        "node/directories/service.py",
+        "if is_done or not are_kept(",
+        "if is_done or are_kept(",
+        f"{_AGENTS} -k another_writer",
+    ),
+)
