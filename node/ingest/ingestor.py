@@ -29,6 +29,7 @@ from node.ingest.preexisting import FACT, PreexistingFiles
 from node.ingest.scan import FileSeen
 from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import FileIdentity, has_log
+from node.ingest.unprotected import WAITING
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
 from protocol.effects import Answer, PrivateCopy, Referenced, Report
@@ -452,6 +453,8 @@ class Ingestor:
                 self.changing[found.path] = None
                 self._again(found)
             case ClaimedElsewhereError():
+                if self.watcher is not None:  # no queue has it now, and in a burst it may not be listed yet
+                    self.watcher.unprotected.blocked(found.path, WAITING)
                 waited_seconds = min(problem.age_seconds, time.monotonic() - self.began_seconds)
                 if waited_seconds > RECORD_WAIT_SECONDS and self._is_unheard_of(found, problem.claimer):
                     self.unheard[found.path] = found.mtime_ns

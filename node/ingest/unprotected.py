@@ -24,6 +24,7 @@ from protocol.errors import NO_REASON, Code, Reason, code_of
 from storage.blobstore.leases import OpenState
 
 BLOCKED_MAX = 5_000  # about 2 MB, and 0.1 s to verify them all
+RESERVE_MAX = 5_000  # more entries for real obstacles, because a burst fills the others with files that only wait
 REFRESH_SECONDS_MAX = 0.2  # how long a caller waits for fresh results
 INGESTING_SECONDS = 5.0  # a file found more recently is probably being ingested, and is not listed
 
@@ -77,6 +78,8 @@ class Unprotected:
         self._unmatched: list[Group] = []
         self._changed = False
         self._scans, self._closed = 0, False
+        self._overflowed = False  # an obstacle did not fit, and no later scan has listed them all
+        self._overflows = False  # the same, since the latest scan began
         self._scanned = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "spore-unprotected")
         self.running: set[Future[None]] = set()  # work in that thread, which may hold a directory open
@@ -86,28 +89,36 @@ class Unprotected:
     def complete(self) -> bool:
         """Whether the groups include every unprotected file."""
         looked_at = self._scans > 0 and self.count.complete and self._aside.complete
-        return looked_at and len(self._blocked) < BLOCKED_MAX
+        return looked_at and len(self._blocked) < BLOCKED_MAX and not self._overflowed
 
     def looked_at(self, path: str, state: State | Gone | Refused) -> None:
         match state:
             case Refused():
                 return  # the watcher calls `blocked` with the reason
             case State(database=False, writer=writer):
-                self.blocked(path, WAITING if writer is OpenState.NONE else OPEN)
+                # A file without a known writer may be left out, because the watcher or the ingestor has it queued.
+                if writer is OpenState.PRESENT or path in self._blocked or len(self._blocked) < BLOCKED_MAX:
+                    self.blocked(path, WAITING if writer is OpenState.NONE else OPEN)
             case _:  # the snapshot scheduler reports on databases
                 self.known(path)
 
     def blocked(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
         why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # shown separately
-        if path in self._blocked or len(self._blocked) < BLOCKED_MAX:
-            blocked = self._blocked.setdefault(path, Blocked(time.time()))
-            blocked.why, blocked.scans = why, self._scans
-            blocked.files, blocked.size_bytes = files, size_bytes
+        if path not in self._blocked and len(self._blocked) >= BLOCKED_MAX + RESERVE_MAX:
+            self._overflowed = self._overflows = True
+            return
+        blocked = self._blocked.setdefault(path, Blocked(time.time()))
+        blocked.why, blocked.scans = why, self._scans
+        blocked.files, blocked.size_bytes = files, size_bytes
 
     def known(self, path: str) -> None:
         self._blocked.pop(path, None)
 
+    def begin_scan(self) -> None:
+        self._overflows = False
+
     def scanned(self) -> None:
+        self._overflowed = self._overflows
         self._changed |= self.count.end()
         self._scans += 1
         self._scanned.set()

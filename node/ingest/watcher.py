@@ -263,6 +263,7 @@ class Watcher:
 
     async def _scan(self) -> None:
         begun_seconds = self._clock()
+        self.unprotected.begin_scan()
         try:
             self.provenance.begin_scan(await self._in_thread(os.stat, self._root))
         except OSError as error:

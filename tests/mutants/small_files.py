@@ -39,4 +39,20 @@ SMALL_FILE_MUTANTS: tuple[Mutant, ...] = (
         "self.live.knows(path, status)",
         "-x tests/node/ingest/test_ingestor.py -k bulk_lookup",
     ),
+    Mutant(
+        LOSING,
+        "calls the list of unprotected files complete although one did not fit",
+        "node/ingest/unprotected.py",
+        " and not self._overflowed",
+        "",
+        "-x tests/node/ingest/test_unprotected.py -k burst",
+    ),
+    Mutant(
+        LOSING,
+        "lets a burst of waiting files take the entries of unreadable ones",
+        "node/ingest/unprotected.py",
+        "if writer is OpenState.PRESENT or path in self._blocked or len(self._blocked) < BLOCKED_MAX:",
+        "if True:",
+        "-x tests/node/ingest/test_unprotected.py -k burst",
+    ),
 )

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 
-from node.ingest import ingestor
+from node.ingest import ingestor, unprotected
 from node.ingest.found import Found
 from node.ingest.ingestor import TOGETHER_MAX, Ingestor
 from protocol.effects import Answer, Inline, PrivateCopy, Publication, Report
@@ -132,6 +132,23 @@ def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
         os.utime(claim, (ingestors.LONG_AGO, ingestors.LONG_AGO))
     survivor.live("run/runs/best")
     assert not survivor.puts["run/runs/best"].known
+
+
+def test_a_file_that_a_peer_has_claimed_is_listed_as_waiting_even_in_a_burst(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unprotected, "BLOCKED_MAX", 0)
+    monkeypatch.setattr(unprotected, "INGESTING_SECONDS", 0.0)
+    group = replace(ingestors.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+    node, peer = (ingestors.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
+    peer.bench.write("runs/best", b"new")
+    peer.bench.blobstore.accept_file("runs/best")
+
+    def listed() -> list[tuple[str, str]]:
+        return [(each.example, each.reason) for each in node.ingestor.watcher.unprotected.groups]
+
+    node.live(until_then=listed)
+    assert (listed(), node.puts) == ([("runs/best", "waiting")], {})
 
 
 def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Ingestor:

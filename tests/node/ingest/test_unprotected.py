@@ -175,6 +175,30 @@ def test_unreadable_files_are_listed_until_they_become_readable(root: Path, agen
     assert summed(told(root, agent, opened)) == [("hidden/x", "no kind", 1, 10)]
 
 
+@pytest.mark.parametrize("reserve", [1, 0])
+def test_a_burst_of_waiting_files_does_not_hide_an_unreadable_one(
+    root: Path, agent: Agent, closed: set[str], monkeypatch: pytest.MonkeyPatch, reserve: int
+) -> None:
+    monkeypatch.setattr(unprotected, "BLOCKED_MAX", 3)
+    monkeypatch.setattr(unprotected, "RESERVE_MAX", reserve)
+    written(root, *(f"training/{number}.npz" for number in range(5)), "training/last/private.npz")
+    closed.add("private.npz")
+    listed = [("training/last/private.npz", "unreadable", 1, 10)]
+    agent.accepting = False
+
+    async def story() -> None:
+        async with watching(root, agent) as watcher:
+            agent.known = {file.path: file.identity for file in agent.found}
+            found = await watcher.unprotected.now()
+            assert (summed(found.groups), found.complete) == ((listed, True) if reserve else ([], False))
+            await watcher.rescan()
+            await until(lambda: not watcher.facts.candidates)
+            found = await watcher.unprotected.now()
+            assert (summed(found.groups), found.complete) == (listed, True)
+
+    asyncio.run(story())
+
+
 def test_a_query_during_shutdown_returns_the_last_result(
     root: Path,
     agent: Agent,
