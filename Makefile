@@ -12,6 +12,8 @@ CONDA  ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-version-check --no-compile \
 	--constraint requirements-dev.txt --editable
 PYTEST := $(BIN)/pytest -q --dist worksteal
+# One worker more than there are cores, because many tests wait for threads and sockets.
+QUICK_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 8 ? cores + 1 : 8)))
 # More workers than a small machine has cores, because the system tests mostly wait for agents.
 WORKERS ?= 5
 # The tests start hundreds of agents. With this variable set, each agent would compile every module again.
@@ -72,10 +74,10 @@ demo: $(RUNTIME) ## start six real agents, kill and restart them, and check that
 	$(BIN)/spore demo
 
 test: $(DEV)     ## the tests that need neither root nor system packages
-	$(PYTEST) -n auto --maxprocesses 8 --tier quick
+	$(PYTEST) -n $(QUICK_WORKERS) --tier quick
 
 test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
-	$(PYTEST) -n auto --maxprocesses 8 --tier quick tests/protocol tests/storage
+	$(PYTEST) -n $(QUICK_WORKERS) --tier quick tests/protocol tests/storage
 
 test-system: $(SYSTEM) $(TRAINERS) ## all other tests (root); installs Debian packages, PyTorch and test servers
 	$(PYTEST) -n $(WORKERS) --tier system

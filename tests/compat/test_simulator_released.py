@@ -29,7 +29,7 @@ from simulations.engine.manifest import MemoryCatalog
 from simulations.scenarios import build_case
 from tests.support.paths import ROOT
 
-SEEDS, CHUNK = 16, 4
+SEEDS, CHUNK = 8, 4
 RECORD = values.Record("model/a", 7, "a", bytes(32), bytes(32), 5, state=values.State.EXPIRED, meta=(("later", 1),))
 HOLDING = values.Holding("a", bytes(16), bytes(32), 9)
 

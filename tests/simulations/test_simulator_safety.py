@@ -24,7 +24,6 @@ def worlds() -> list[World]:
     return finished
 
 
-@pytest.mark.system
 def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
     assert {world.seed: world.oracle.violations for world in worlds if world.oracle.violations} == {}
 

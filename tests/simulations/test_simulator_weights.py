@@ -28,7 +28,14 @@ TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("scenario", "wanted"), [("weights", MISHAPS), ("swarm", {"guess_used", "difference_used"})])
+@pytest.mark.parametrize(
+    ("scenario", "wanted"),
+    [
+        pytest.param("weights", MISHAPS, marks=pytest.mark.soak),
+        ("weights", {"guess_used", "guess_withdrawn", "difference_used"}),
+        ("swarm", {"guess_used", "difference_used"}),
+    ],
+)
 def test_no_promise_is_broken_and_every_failure_mode_occurs(scenario: str, wanted: set[str]) -> None:
     missing = set(wanted)
     for seed in range(1, SEEDS_MAX + 1):
