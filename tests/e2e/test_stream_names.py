@@ -59,6 +59,9 @@ def test_a_watched_directory_is_one_artifact_in_every_command(tmp_path, monkeypa
 
         assert "spore unwatch project" in spore("rm", NAME, "--yes").stderr
         printed("unwatch", "project")
+        fleet.ask("a", "watch", path=str(Path("copy").resolve()), name="project/host-1")  # a run's second host
+        printed("wait", f"{NAME}/host-1", "--copies", "1")
+        printed("unwatch", "project/host-1")
         assert "add --yes" in spore("rm", NAME).stderr
         printed("rm", NAME, "--yes")
         fleet.until(lambda: not fleet.rows("a", "ls") + fleet.rows("b", "ls"), "it is deleted", GENEROUS_SECONDS)

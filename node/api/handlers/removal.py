@@ -200,10 +200,12 @@ class RemovalHandler:
 
     def _of_run(self, stream: str) -> list[str]:
         """Return the checkpoints of a run that had several hosts, and the watches of its other hosts."""
+        if kind_in(stream) != WATCH_KIND:
+            return []
         view = self.agent.core.streams
-        saves = {save.name for save in view.saves_below(stream)} - {stream} if kind_in(stream) == WATCH_KIND else ()
+        saves = {save.name for save in view.saves_below(stream)} - {stream}
         hosts = (name for name in view.names(stream) if re.fullmatch(r"/host-\d+", name.removeprefix(stream)))
-        return sorted({*saves, *hosts}) if saves else []
+        return sorted({*saves, *hosts})
 
     def _check_stream(self, stream: str) -> bool:
         """Return whether a name has snapshots or parts. Raises ApiError if this node must not delete them now."""
