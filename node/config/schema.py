@@ -158,7 +158,7 @@ class SharedSettings(Section):
         "seconds", "how long a file must stay unchanged if the kernel cannot report its writers"
     )
     snapshot_seconds_min: Annotated[float | None, _seconds(0, DAY_SECONDS)] = _setting(
-        "seconds", "the minimum time between two snapshots of one database"
+        "seconds", "the minimum time between two whole copies of a database, or of an open file in a watched directory"
     )
     snapshot_host: Annotated[str | None, _reads(values.read_node)] = _setting(
         "host", "the host that snapshots a shared root's databases if agents cannot see which host uses them"
@@ -314,7 +314,7 @@ class HostSettings(SharedSettings):
         "name", "the node's role, which kinds refer to in `roles`"
     )
     root: FilePath = _setting(
-        "path", "the watched directory, absolute or relative to the data directory; `files` by default"
+        "path", "the directory for files and replicas, absolute or relative to the data directory; `files` by default"
     )
     listen: Annotated[str | None, _reads(partial(values.read_address, binds=True))] = _setting(
         "host:port", "the address to bind; by default all interfaces, on the port of `address`"

@@ -99,7 +99,7 @@ def test_the_command_that_risk_advises_protects_the_directory(fleet, tmp_path):
     assert printed("wait", "my outputs", "--copies", "1")["name"].startswith("watch/my")
 
 
-def test_the_client_does_the_same(fleet):
+def test_the_client_does_the_same(fleet, tmp_path):
     program = """
 import pathlib, spore
 pathlib.Path("table.abc").write_text("rows")
@@ -111,5 +111,6 @@ try:
 except spore.NotFound as error:
     print(error)
 """
-    done = fleet.run([sys.executable, "-c", f"import sys; sys.path.insert(0, {str(ROOT / 'client')!r})\n{program}"])
+    start = f"import os, sys; os.chdir({str(tmp_path)!r}); sys.path.insert(0, {str(ROOT / 'client')!r})"
+    done = fleet.run([sys.executable, "-c", f"{start}\n{program}"])
     assert "did you mean file/client/raw.bin?" in done.stdout, done.stderr

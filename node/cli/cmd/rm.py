@@ -46,8 +46,9 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
     """Delete artifacts on every node.
 
     NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
-    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except watched directories.
-    For a local path or the end of a name, the command shows the full name and asks first.
+    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except runs, watched
+    directories and multi-host checkpoints. For a local path or the end of a name, the command shows the full name and
+    asks first.
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
