@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,9 @@ from storage.snapshots.entries import InvalidSnapshotError
 if TYPE_CHECKING:
     from node.agent.agent import Agent
     from node.directories.archive import SnapshotArchive
+
+# A read may wait for a download. In the default pool, a few such reads would block the rest of the agent.
+_THREADS = ThreadPoolExecutor(8, "directories")
 
 
 class DirectoryCopy:
@@ -36,14 +40,14 @@ class DirectoryCopy:
             parts = SnapshotParts(agent, index)
             try:
                 await parts.fetch(reversed(agent.core.streams.whole(index) or ()) if whole else ())
-                return DirectoryCopy(await asyncio.to_thread(SnapshotArchive, parts))
+                return DirectoryCopy(await agent.loop.run_in_executor(_THREADS, SnapshotArchive, parts))
             except BaseException:
                 parts.close()
                 raise
 
     async def read_into(self, view: memoryview, offset: int) -> int:
         with _as_api_error(self._parts.index):
-            return await asyncio.to_thread(self._archive.read_into, view, offset)
+            return await asyncio.get_running_loop().run_in_executor(_THREADS, self._archive.read_into, view, offset)
 
     async def blocks(self) -> AsyncIterator[bytes]:
         """Yield the whole archive."""

@@ -131,8 +131,8 @@ async def version_by_digest(agent: Agent, name: str, beginning: str) -> Record:
 
 async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
     """List the conflict copies of a name."""
-    found = await agent.manifest.queries.beginning(f"{name}~")
-    found = [record for record in found if record.conflict_of == name]
+    siblings = await agent.manifest.queries.beginning(f"{name}~")
+    found = [record for record in siblings if record.conflict_of == name]
     streams = await stream_names(agent, f"{escape(called(name))}~*") if "/" in name else []
     newest = filter(None, (newest_record(agent, stream) for stream in streams))
     found += [index for index in newest if is_directory(index) and original_of(index) == called(name)]

@@ -34,9 +34,11 @@ from node.api.handlers.transport import TransportHandler
 from node.api.handlers.trash import TrashHandler
 from node.api.handlers.unprotected import UnprotectedHandler
 from node.api.handlers.watch import WatchHandler
+from node.api.lookup import live_versions
 from node.ipc.folder_names import record_name
 from node.ipc.interface import AgentApi, JsonObject
 from node.ipc.requests import ROUTES
+from protocol.names import is_folder
 
 Page = Callable[[bool, int], Awaitable[JsonObject]]
 
@@ -95,7 +97,8 @@ class Service(AgentApi):
 
     def record_name(self, name: str) -> str:
         found, plain = record_name(self._agent.manifest, name), name.rstrip("/")
-        return plain if found.endswith("/") and self._agent.directories.snapshots(plain) else found
+        is_unused = found.endswith("/") or (is_folder(found) and not live_versions(self._agent, found))
+        return plain if is_unused and self._agent.directories.snapshots(plain) else found
 
     def close(self) -> None:
         self._put.close()

@@ -13,6 +13,7 @@ DIRECTORY_MARK = ("directory", 1)
 BYTES = "size"  # of the archive
 SOURCE = "source"  # a hash of the path that was put
 COPY_OF = "copy_of"  # the original name of a conflict copy
+COPIED_FROM, COPIED_AT = "copied_from", "copied_at"  # the writer and the timestamp of its original
 CONVERTED_MARK = ("converted", 1)  # on an archive: it has the content of the snapshot whose timestamp it follows
 
 

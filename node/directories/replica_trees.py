@@ -1,8 +1,8 @@
 """Creates, replaces and removes the directories that are assembled from snapshots below one root. It blocks.
 
 Such a replica is not in the manifest and does not count as a copy. A note in `.spore/directories` says which directory
-is ours. A directory that no longer matches its note belongs to a user, and is left alone. A new snapshot is built from
-hard links to the unchanged files, and then exchanged with the old one.
+is ours. A directory with a file that its note does not list belongs to a user, and is left alone. A new snapshot is
+built from hard links to the unchanged files, and then exchanged with the old one.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -30,14 +31,17 @@ from storage.blobstore.access import umask_of
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import BLOCK_BYTES
 from storage.blobstore.private import NO_LINK
-from storage.blobstore.safe_paths import checked_parts, refuse_own, walk
+from storage.blobstore.safe_paths import FILE_FLAGS, checked_parts, refuse_own, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import InvalidPathError, NoSpaceError, storage_errors
+from storage.portable.headers import Entry as Member
 
 if TYPE_CHECKING:
     from node.directories.archive import SnapshotArchive
 
-HASH_BYTES = 16  # of each file's BLAKE3, in a note
+HASH_BYTES = 16  # for each file and symlink in a note: a hash of its path and content
+NOTES_FOLDER = "directories"
+NO_EARLIER = -1  # in place of a mark, which is never negative
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
@@ -51,28 +55,34 @@ class Note:
 
     stream: str
     path: str  # ends in "/"
+    index: str  # the snapshot's record name
     origin: str
     hlc: int
     meta: dict[str, str | int]  # for the trash
     mode: int  # the original's, for the trash too
     mark: int  # see `Tree.mark`
     earlier_mark: int = 0  # during an exchange, that of the directory which is being replaced
+    is_whole: bool = True  # false once a user has deleted some of its files
 
 
 class ReplicaTrees:
-    """Calls for one stream must not overlap. Methods raise SporeError."""
+    """Calls for one stream must not overlap, except those of `recognised`. Methods raise SporeError."""
 
     def __init__(self, blobstore: BlobStore, stop: Callable[[], bool]) -> None:
         self._blobstore, self._trees, self._files, self._stop = blobstore, blobstore.trees, blobstore.trees.files, stop
-        self._root, self._folder = blobstore.store.root, blobstore.store.own / "directories"
+        self._root, self._folder = blobstore.store.root, blobstore.store.own / NOTES_FOLDER
         self.notes: dict[str, Note] = {}  # by stream
+        self._lock = threading.RLock()  # held while a note is compared with its directory, or the two differ
 
     def load(self) -> None:
         """Read the notes. Call this before the first scan, which must not take a replica for a user's directory."""
         for file in self._folder.glob("*.note"):
             with suppress(OSError, ValueError, TypeError), file.open("rb") as lines:
                 note = Note(**json.loads(lines.readline()))
-                if note.earlier_mark and read_tree(self._root / note.path).mark == note.earlier_mark:
+                if note.earlier_mark and not os.path.lexists(self._root / note.path):
+                    file.unlink()  # the agent was killed before the rename
+                    continue
+                if note.earlier_mark > 0 and read_tree(self._root / note.path).mark == note.earlier_mark:
                     note = replace(note, hlc=0, mark=note.earlier_mark)  # outdated, and its hashes are unknown
                 self._remember(note)
 
@@ -81,10 +91,24 @@ class ReplicaTrees:
         note = self.notes.get(called(index.name))
         return note is not None and (note.hlc, note.origin) >= index.order
 
+    def is_whole(self, stream: str) -> bool:
+        with storage_errors(f"read the replica of {stream}"):
+            return (ours := self._ours(stream)) is not None and ours[0].is_whole
+
+    def recognised(self, path: str) -> bool:
+        """Whether a directory whose stats differ from its note is still a replica, which a scan must not ingest."""
+        with self._lock, suppress(OSError):
+            note = next((each for each in list(self.notes.values()) if each.path == path), None)
+            return note is not None and self._verified(note) is not None
+        return False
+
     # --- notes ---
 
     def _file(self, stream: str) -> Path:
         return self._folder / f"{path_key(stream)}.note"
+
+    def _hashes(self, stream: str) -> bytes:
+        return self._file(stream).read_bytes().partition(b"\n")[2]
 
     def _remember(self, note: Note) -> None:
         self.notes[note.stream] = note
@@ -109,14 +133,43 @@ class ReplicaTrees:
 
     def _ours(self, stream: str) -> tuple[Note, Tree] | None:
         """Return a stream's note and its directory's state if that is still ours. Otherwise drop the note."""
-        if (note := self.notes.get(stream)) is not None:
-            with suppress(FileNotFoundError, NotADirectoryError, InvalidPathError):
-                tree = read_tree(self._located(note.path))
-                is_derived = self._trees.places.at(note.path) is self._trees.places.derived.get(note.path)
-                if tree.mark == note.mark and not tree.left_out and is_derived:
-                    return note, tree
-            self._forget(stream)
+        with self._lock:
+            ours = self._verified(note) if (note := self.notes.get(stream)) is not None else None
+            if ours is None:
+                self._forget(stream)
+            return ours
+
+    def _verified(self, note: Note) -> tuple[Note, Tree] | None:
+        """Compare a directory with its note. If the stats differ, as on a copied disk, the content decides."""
+        with suppress(FileNotFoundError, NotADirectoryError, InvalidPathError):
+            tree = read_tree(folder := self._located(note.path))
+            if tree.left_out or self._trees.places.at(note.path) is not self._trees.places.derived.get(note.path):
+                return None
+            if tree.mark == note.mark:
+                return note, tree
+            known = _split(hashes := self._hashes(note.stream))
+            if (count := self._count_among(folder, tree, known)) is not None:
+                self._save(note := replace(note, mark=tree.mark, earlier_mark=0, is_whole=count == len(known)), hashes)
+                return note, tree
         return None
+
+    def _count_among(self, folder: Path, tree: Tree, known: set[bytes]) -> int | None:
+        """Count a directory's files and symlinks, or return None if one of them has none of these hashes."""
+        count, members = 0, tree.listing.entries
+        for at in sorted(range(len(members)), key=tree.mtimes_ns.__getitem__, reverse=True):  # a user's is the newest
+            if self._stop():
+                raise StoppedError("the agent is stopping")
+            try:
+                if (member := members[at]).type == "folder":
+                    continue
+                if _hash_of(member, member.target or _blake3_of(folder / member.path)) not in known:
+                    return None
+            except FileNotFoundError:
+                continue  # the directory is being deleted
+            except PermissionError:
+                return None
+            count += 1
+        return count
 
     def _is_free(self, path: str) -> bool:
         places = self._trees.places
@@ -137,26 +190,23 @@ class ReplicaTrees:
             if path is None:
                 return
             archive, temp_folder = opened(), self._trees.temp_file()
-            entries = (content.entry for content in archive.contents)
-            hashes = b"".join(_hash_of(entry.text) if entry.type == "f" else bytes(HASH_BYTES) for entry in entries)
+            entries = zip(archive.layout.listing.entries, archive.contents, strict=True)
+            hashes = {m: _hash_of(m, content.entry.text) for m, content in entries if m.type != "folder"}
             try:
-                self._fill(temp_folder, archive, self._unchanged(archive, *old) if old else set(), self._root / path)
+                self._fill(temp_folder, archive, self._unchanged(hashes, *old) if old else set(), self._root / path)
                 os.chmod(temp_folder, (archive.layout.listing.mode | WRITABLE) & ~umask_of(index))
                 sync_tree(self._files, temp_folder, archive.layout.listing)
                 meta, mark = dict(marks.archive_meta(index)), read_tree(temp_folder).mark
-                note = Note(stream, path, index.origin, index.hlc, meta, archive.layout.listing.mode, mark)
-                self._publish(temp_folder, note, hashes, old[0] if old else None)
+                note = Note(stream, path, index.name, index.origin, index.hlc, meta, archive.layout.listing.mode, mark)
+                with self._lock:
+                    self._publish(temp_folder, note, b"".join(hashes.values()), old[0] if old else None)
             finally:
                 self._trees.discard(temp_folder)
 
-    def _unchanged(self, archive: SnapshotArchive, note: Note, tree: Tree) -> set[str]:
+    def _unchanged(self, hashes: dict[Member, bytes], note: Note, tree: Tree) -> set[str]:
         """Return the files of the replica that have the same content and mode in a snapshot."""
-        hashes, old = self._file(note.stream).read_bytes().partition(b"\n")[2], tree.listing.entries
-        if not note.hlc or len(hashes) != len(old) * HASH_BYTES:
-            return set()
-        known = {(member, hashes[at * HASH_BYTES : (at + 1) * HASH_BYTES]) for at, member in enumerate(old)}
-        new = zip(archive.layout.listing.entries, archive.contents, strict=True)
-        return {m.path for m, content in new if m.type == "file" and (m, _hash_of(content.entry.text)) in known}
+        known = _split(self._hashes(note.stream)) if note.hlc else set()
+        return {m.path for m in tree.listing.entries if m.type == "file" and hashes.get(m) in known}
 
     def _fill(self, folder: Path, archive: SnapshotArchive, unchanged: set[str], old: Path) -> None:
         members, made = archive.layout.listing.entries, {""}
@@ -179,19 +229,18 @@ class ReplicaTrees:
 
     def _publish(self, temp_folder: Path, note: Note, hashes: bytes, old: Note | None) -> None:
         """Move a directory to its path. The note comes first, so that a scan never ingests it, even after a crash."""
-        target = self._located(note.path, make=True)
-        self._save(replace(note, earlier_mark=old.mark if old else 0), hashes)
+        target, old_hashes = self._located(note.path, make=True), self._hashes(note.stream) if old else b""
+        self._save(replace(note, earlier_mark=old.mark if old else NO_EARLIER), hashes)
         try:
             if old is None:
                 self._rename_new(temp_folder, target)
             else:
                 self._exchange(temp_folder, target, old.mark)
         except OSError:
-            self._forget(note.stream) if old is None else self._save(replace(old, hlc=0), b"")
+            self._forget(note.stream) if old is None else self._save(old, old_hashes)
             raise
         self._files.fsync_dir(target.parent)
-        if old is not None:
-            self._save(note, hashes)
+        self._save(note, hashes)
 
     def _rename_new(self, source: Path, target: Path) -> None:
         try:
@@ -205,9 +254,7 @@ class ReplicaTrees:
         """Swap the directories. Raises OSError, with both where they were, if a user has changed the old one."""
         self._swap(temp_folder, target)
         try:
-            was = read_tree(temp_folder)
-            if was.mark != mark or was.left_out:
-                raise FileExistsError(errno.EEXIST, "a user has changed the directory", str(target))
+            _require_unchanged(temp_folder, mark)
         except OSError:
             self._swap(temp_folder, target)
             raise
@@ -227,14 +274,24 @@ class ReplicaTrees:
     def remove(self, stream: str, *, to_trash: bool) -> None:
         """Delete a stream's replica, unless a user has changed it."""
         with storage_errors(f"remove the replica of {stream}"):
-            if (ours := self._ours(stream)) is None:
+            if stream not in self.notes or (ours := self._ours(stream)) is None:
                 return
             path, temp_folder = self._located(ours[0].path), self._trees.temp_file()
-            if not (to_trash and self._trashed(*ours, path)):
-                self._files.rename(path, temp_folder)
+            if not (to_trash and ours[0].is_whole and self._trashed(*ours, path)):
+                self._detach(path, temp_folder, ours[1].mark)
             self._files.fsync_dir(path.parent)
-            self._forget(stream)
+            with self._lock:
+                self._forget(stream)
             self._trees.discard(temp_folder)
+
+    def _detach(self, path: Path, temp_folder: Path, mark: int) -> None:
+        """Move a replica out of the root. Raises OSError, with the directory in place, if a user has changed it."""
+        self._files.rename(path, temp_folder)
+        try:
+            _require_unchanged(temp_folder, mark)
+        except OSError:
+            self._files.rename(temp_folder, path)
+            raise
 
     def _trashed(self, note: Note, tree: Tree, path: Path) -> bool:
         """Move a replica to the trash as an archive's directory, which `spore undelete` can restore."""
@@ -251,8 +308,38 @@ class ReplicaTrees:
             listing_file.unlink(missing_ok=True)
 
 
-def _hash_of(text: str) -> bytes:
-    return bytes.fromhex(text[: 2 * HASH_BYTES])
+def assembled_paths(own: Path) -> set[str]:
+    """Return the paths of the replicas that a store's `.spore` has notes of. No agent needs to run."""
+    paths = set()
+    for file in (own / NOTES_FOLDER).glob("*.note"):
+        with suppress(OSError, ValueError, TypeError), file.open("rb") as lines:
+            paths.add(Note(**json.loads(lines.readline())).path)
+    return paths
+
+
+def _require_unchanged(folder: Path, mark: int) -> None:
+    was = read_tree(folder)
+    if was.mark != mark or was.left_out:
+        raise FileExistsError(errno.EEXIST, "a user has changed the directory")
+
+
+def _hash_of(member: Member, text: str) -> bytes:
+    """Hash an entry's type and path, and its BLAKE3 in hexadecimal or its target."""
+    return blake3(os.fsencode(f"{member.type}\0{member.path}\0{text}")).digest(HASH_BYTES)
+
+
+def _split(hashes: bytes) -> set[bytes]:
+    return {hashes[at : at + HASH_BYTES] for at in range(0, len(hashes), HASH_BYTES)}
+
+
+def _blake3_of(path: Path) -> str:
+    hasher, fd = blake3(), os.open(path, FILE_FLAGS)
+    try:
+        while block := os.read(fd, CHUNK_BYTES):
+            hasher.update(block)
+    finally:
+        os.close(fd)
+    return hasher.hexdigest()
 
 
 def _linked(source: str, target: str) -> bool:

@@ -9,17 +9,32 @@ from functools import cached_property, partial
 from weakref import WeakValueDictionary
 
 from node.directories import marks
-from node.directories.replica_trees import ReplicaTrees
+from node.directories.replica_trees import Note, ReplicaTrees
 from node.runtime.context import AgentContext
 from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, TICK_SECONDS, Assembler
+from node.streams.writer import ask_all
 from protocol.clock import age_ms
+from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.errors import SporeError
-from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, folder_name, is_hidden, publication_path
+from protocol.events import Declare
+from protocol.names import (
+    INDEX_KIND,
+    PEERS_FOLDER,
+    InvalidNameError,
+    beside_path,
+    called,
+    folder_name,
+    is_hidden,
+    publication_path,
+)
+from protocol.replication.control_records import pin_name
 from protocol.replication.removals import standing
-from protocol.values import Record
+from protocol.scope import is_guest
+from protocol.values import NO_DIGEST, Record
 
 REPLICATING_MS = 10_000  # for this long, a snapshot's remote copies take precedence over its plain directory
-ARRIVING_MS = 60_000  # a snapshot of this age is polled for less often
+ARRIVING_MS = 60_000  # an older snapshot is polled less often for its parts, and only by the sweeps for its copies
+PINNED = ("pinned", 1)
 
 
 class DirectoryReplicas(Assembler):
@@ -27,6 +42,8 @@ class DirectoryReplicas(Assembler):
 
     `tidy` does the retention of a name, and `written` has the names that this node has put recently.
     """
+
+    retries_max = 3  # an attempt loads the whole listing, and a full disk or a malformed listing makes each one fail
 
     def __init__(self, context: AgentContext, tidy: Callable[[str], Awaitable[None]], written: Collection[str]) -> None:
         super().__init__(context)
@@ -43,6 +60,10 @@ class DirectoryReplicas(Assembler):
     def _begun(self) -> Collection[str]:
         return self._written
 
+    def _known(self) -> Collection[str]:
+        indexes = self._context.core.ctx.catalog.below(INDEX_KIND, EPOCH_RECORDS_MAX)
+        return {called(index.name) for index in indexes if marks.is_directory(index)}
+
     def _concerns(self, record: Record) -> bool:
         return marks.is_directory(record) or called(record.name) in self._written
 
@@ -54,38 +75,66 @@ class DirectoryReplicas(Assembler):
         if not (snapshots or stream in self.trees.notes or stream in self._written):
             return 0.0
         age = age_ms(snapshots[0].hlc, context.now_ms()) if snapshots else ARRIVING_MS
-        is_settled = not snapshots or core.streams.is_durable(snapshots[0])
-        if is_settled or not 0 <= age < REPLICATING_MS:
+        is_durable, is_current = not snapshots or core.streams.is_durable(snapshots[0]), False
+        if is_durable or not 0 <= age < REPLICATING_MS:
             await self._tidy(stream)
-            is_settled &= await self._update(stream)
-        if not is_settled and (age < ARRIVING_MS or stream in self.trees.notes or self._is_holder(snapshots)):
+            is_current = await self._update(stream)
+        if not is_current or (not is_durable and age < ARRIVING_MS):
             self._stale.add(stream)
         return TICK_SECONDS if age < ARRIVING_MS else HELD_SECONDS
 
     async def complete(self, stream: str) -> None:
         """Bring a replica up to date now, because it is what the trash keeps of a directory that is deleted."""
         with suppress(SporeError):
-            await self._update(stream)
+            await self._update(stream, repair=True)
 
-    async def _update(self, stream: str) -> bool:
+    async def _update(self, stream: str, repair: bool = False) -> bool:
         """Create, update or remove a replica. Return False if that has to be repeated."""
         async with self._locks.setdefault(stream, asyncio.Lock()):
             core, snapshots, note = self._context.core, self._snapshots(stream), self.trees.notes.get(stream)
             archive = next(iter(standing(core.ctx.versions(folder_name(stream)))), None)
-            if note is not None and not (snapshots and snapshots[0].hlc >= note.hlc):  # a user has deleted it
+            if note is not None and not (snapshots and snapshots[0].hlc >= note.hlc) and self._is_retired(note):
                 await self._in_thread(partial(self.trees.remove, stream, to_trash=True))
-            if not snapshots:
+            if not snapshots or marks.original_of(snapshots[0]):
                 return True
             if archive is not None and archive.order > snapshots[0].order:
+                await self._carry_pin(stream)
                 return await self._give_way(stream, archive)
-            held = next(filter(self.held, snapshots[:SNAPSHOTS_TRIED]), None)
-            is_crowded = not await self._in_thread(partial(self._context.blobstore.space.can_spare, 0))
-            is_crowded = is_crowded and not core.policy.wants(snapshots[0])
-            if held is None or is_crowded or core.ctx.excluded or marks.original_of(held):
-                await self._in_thread(partial(self.trees.remove, stream, to_trash=False))
-            elif core.policy.receives_for_store() and not self.trees.has(held):
+            newest, held = snapshots[0], next(filter(self.held, snapshots[:SNAPSHOTS_TRIED]), None)
+            is_wanted = core.policy.wants(newest)
+            is_crowded = not (is_wanted or await self._in_thread(partial(self._context.blobstore.space.can_spare, 0)))
+            # For a moment after they become durable, the origin's small parts are in neither the WAL nor a file.
+            is_just_put = newest.origin == core.ctx.node and age_ms(newest.hlc, self._context.now_ms()) < ARRIVING_MS
+            is_expected = is_wanted or is_just_put or core.policy.is_target(newest)
+            if is_crowded or core.ctx.excluded or (held is None and not is_expected):
+                if core.streams.is_available(newest):  # otherwise the replica may be all that is left
+                    await self._in_thread(partial(self.trees.remove, stream, to_trash=False))
+            elif held is not None and await self._is_due(held, repair):
                 await self._assemble(held)
-            return held == snapshots[0] or not self._is_holder(snapshots[:1])
+            return held == newest or not (is_just_put or self._is_holder([newest]))
+
+    async def _is_due(self, index: Record, repair: bool) -> bool:
+        """Whether to assemble a snapshot that is here. Only with `repair` is a user's deletion of files undone."""
+        core = self._context.core
+        # A guest's `put` makes no snapshot, and a forged listing could repeat one part until the disk is full.
+        if not core.policy.receives_for_store() or ((row := core.members.row(index.origin)) and is_guest(row)):
+            return False
+        if not self.trees.has(index):
+            return True
+        return repair and not await self._in_thread(partial(self.trees.is_whole, called(index.name)))
+
+    def _is_retired(self, note: Note) -> bool:
+        """Whether a replica's snapshot was deleted. It may also be unknown because the manifest is being rebuilt."""
+        index = Record(note.index, note.hlc, note.origin, NO_DIGEST, NO_DIGEST, 0)
+        return self._context.core.streams.retirements.covers(index)
+
+    async def _carry_pin(self, stream: str) -> None:
+        """Repeat this node's pin of a stream for the archives that have replaced it, which have another record name."""
+        ctx = self._context.core.ctx
+        old, new = (pin_name(ctx.node, name) for name in (stream, folder_name(stream)))
+        pin, carried = ctx.current(old), ctx.current(new)
+        if pin is not None and PINNED in pin.meta and (carried is None or carried.hlc < pin.hlc):
+            await ask_all(self._context, [Declare(0, new, (PINNED,))])
 
     async def _give_way(self, stream: str, archive: Record) -> bool:
         """Remove a replica that an archive has superseded, unless the archive will take its path atomically."""

@@ -8,24 +8,26 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
 from node.directories import marks
+from node.directories.conflicts import ConflictCopies
 from node.directories.replicas import DirectoryReplicas
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
-from node.streams.writer import StreamWriter, ask_all
+from node.streams.writer import StreamWriter
 from protocol.clock import age_ms
-from protocol.composites import AFTER, EPOCH_RECORDS_MAX, NEEDS, RETIRED, Meta
+from protocol.composites import Meta
 from protocol.errors import SporeError
-from protocol.names import called, folder_name, name_apart
-from protocol.replication.conflicts import are_kept
+from protocol.names import folder_name
+from protocol.replication.lineage import LINEAGE, lineage_of
 from protocol.replication.removals import standing
+from protocol.scope import is_guest
 from protocol.streams.writer import MODE, KeepPolicy
-from protocol.values import MODIFIED, STAND_IN, Record, text_in
+from protocol.values import MODIFIED, Record, text_in
 from storage.blobstore.access import umask_meta_above
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.trash import KEPT_SECONDS, SUPERSEDED_MAX
@@ -66,11 +68,13 @@ class Directories:
         self._context, self._streams = context, streams
         self._sessions: dict[str, _Session] = {}  # the least recently used first
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._conflicts = ConflictCopies(context)
         self.replicas = DirectoryReplicas(context, self._tidy, self._sessions)
 
     async def start(self) -> None:
         """Call this before the ingestor starts, whose first scan must recognize the assembled replicas."""
         await self._context.in_thread(self.replicas.trees.load)
+        self._context.blobstore.revalidator.recognise_derived = self.replicas.trees.recognised
         self.replicas.start("directories")
 
     def _lock(self, name: str) -> asyncio.Lock:
@@ -84,7 +88,8 @@ class Directories:
         ctx, snapshots = self._context.core.ctx, self._context.core.streams.snapshots(name)
         is_live_file = name in self._streams.writers and name not in self._sessions
         has_versions = any(standing(ctx.versions(each)) for each in (name, folder_name(name)))
-        return not (is_live_file or has_versions) and all(map(marks.is_directory, snapshots))
+        is_conflict_copy = any(map(marks.original_of, snapshots))
+        return not (is_live_file or has_versions or is_conflict_copy) and all(map(marks.is_directory, snapshots))
 
     # --- putting ---
 
@@ -103,6 +108,8 @@ class Directories:
             else:
                 if not done.done():
                     done.set_result(index)
+                with suppress(SporeError):  # frequent puts that lack their copies would postpone the periodic pruning
+                    await self._tidy(request.name)
 
         self._context.spawn(run())
         return await done
@@ -142,7 +149,7 @@ class Directories:
         return found.size <= found.count * AVERAGE_BYTES_MAX and await asyncio.to_thread(can_spare, 2 * found.size)
 
     async def _session(self, name: str) -> _Session:
-        """Return the session that continues a name's newest snapshot. Another writer's gets a conflict copy first."""
+        """Return the session that continues a name's newest snapshot."""
         view = self._context.core.streams
         head, session = next(filter(view.whole, self.snapshots(name)), None), self._sessions.get(name)
         if session is None or session.writer.head != head:
@@ -188,9 +195,10 @@ class Directories:
             assert head is not None, "a new listing has changed"
             session.listing = listing
             return head
-        if head is not None and self._is_foreign(head):
-            await self._set_apart(head)
-        meta = (marks.DIRECTORY_MARK, ("private_to", ""), *sealed[1], *request.meta)
+        if head is not None and self._conflicts.is_foreign(head):
+            await self._conflicts.create(head)
+        lineage = LINEAGE, lineage_of(context.core.ctx.store)
+        meta: Meta = (marks.DIRECTORY_MARK, ("private_to", ""), lineage, *sealed[1], *request.meta)
         index = await writer.commit(sealed[0], [part.digest for part in listing.index.parts.values()], meta)
         session.listing, listing.changed = listing, False
         return index
@@ -201,7 +209,7 @@ class Directories:
 
         view, head = self._context.core.streams, session.writer.head
         records = view.whole(head) if head else None
-        if head is None or records is None:
+        if head is None or records is None or not self._is_trusted(head.origin):
             return None
         if not all(view.backlog.has_bytes(each.digest) or view.has_copies([each]) for each in records):
             return None
@@ -217,57 +225,35 @@ class Directories:
         finally:
             parts.close()
 
-    # --- other writers ---
-
-    def _is_foreign(self, record: Record) -> bool:
-        ctx = self._context.core.ctx
-        return ctx.writer(record.origin) != ctx.writer(ctx.node)
-
-    def _name_apart(self, index: Record) -> str:
-        return name_apart(called(index.name), self._context.core.ctx.writer(index.origin))
-
-    async def _set_apart(self, index: Record) -> None:
-        """Keep a writer's last snapshot as `NAME~WRITER`, once. No bytes are copied or sent. Raises SporeError."""
-        from node.directories.archive import SnapshotParts
-
-        context, name = self._context, self._name_apart(index)
-        view, earlier = context.core.streams, self.snapshots(name)
-        # A retirement outlives `spore rm`, so a conflict copy that a user has deleted does not return.
-        ended = context.core.ctx.catalog.below(f"{RETIRED}/{name}", EPOCH_RECORDS_MAX)
-        is_done = any(each.digest == index.digest for each in earlier) or any(r.hlc > index.hlc for r in ended)
-        if is_done or not are_kept(context.core.ctx, called(index.name)) or not view.is_recoverable(index):
-            return
-        parts = SnapshotParts(context, index)
-        try:
-            content = await asyncio.to_thread(lambda: context.blobstore.accept_bytes(parts.content(index), MODE))
-        finally:
-            parts.close()
-        writer, needs = StreamWriter(context, name, next(iter(earlier), None)), (view.whole(index) or [])[:-1]
-        await ask_all(context, writer.state.take_over(needs))
-        meta = tuple(item for item in index.meta if item[0] not in (AFTER, NEEDS, STAND_IN, marks.COPY_OF))
-        await writer.commit(content, [each.digest for each in needs], (*meta, (marks.COPY_OF, called(index.name))))
-        await writer.prune(lambda history: (), ended=True)
+    def _is_trusted(self, node: str) -> bool:
+        """Whether a node is known not to be a guest, whose listing could pair a file's stat with other content."""
+        row = self._context.core.members.row(node)
+        return node == self._context.node or (row is not None and not is_guest(row))
 
     # --- retention ---
 
     def _policy(self, name: str) -> KeepPolicy:
-        """Keep the kind's `versions`, and for a day those that were replaced from another path or by another node."""
-        view, kind, now_ms = self._context.core.streams, self._context.fleet.kind_of(name), self._context.now_ms()
+        """Keep the kind's `versions`, and for a day those that were replaced from another path or by another writer."""
+        kind, conflicts = self._context.fleet.kind_of(name), self._conflicts
 
-        def stays(newer: Record, index: Record) -> bool:
-            copies = (each for each in self.snapshots(self._name_apart(index)) if each.digest == index.digest)
-            if newer.origin != index.origin and not all(map(view.is_durable, copies)):
-                return True
-            is_other = len({(each.origin, text_in(each.meta, marks.SOURCE)) for each in (newer, index)}) > 1
-            return is_other and age_ms(newer.hlc, now_ms) < KEPT_SECONDS * 1000
+        def is_recently_replaced(newer: Record, index: Record) -> bool:
+            sources = {(conflicts.writer_of(each), text_in(each.meta, marks.SOURCE)) for each in (newer, index)}
+            return len(sources) > 1 and self._is_recent(newer)
 
         def kept(history: Sequence[Record]) -> list[Record]:
             if kind is None or not self._context.core.members.policies_agree():
                 return list(history)
-            replaced = [index for newer, index in pairwise(history) if stays(newer, index)]
-            return [*history[: kind.versions], *replaced[:SUPERSEDED_MAX]]
+            # The replacing snapshot stays too, or each later one would start the day again.
+            pairs = [pair for pair in pairwise(history) if is_recently_replaced(*pair)][:SUPERSEDED_MAX]
+            last = {conflicts.writer_of(index): index for index in reversed(history)}.values()
+            unsaved = (index for index in last if conflicts.is_foreign(index) and conflicts.lacks_copy(index))
+            return [*history[: kind.versions], *chain(*pairs), *unsaved]
 
         return kept
+
+    def _is_recent(self, record: Record) -> bool:
+        """Whether the trash would still have an archive that this record has replaced."""
+        return age_ms(record.hlc, self._context.now_ms()) < KEPT_SECONDS * 1000
 
     async def _close(self, name: str) -> None:
         if (session := self._sessions.pop(name, None)) is not None:
@@ -287,6 +273,9 @@ class Directories:
             return
         async with lock:
             context, snapshots, session = self._context, self.snapshots(name), self._sessions.get(name)
+            if snapshots and all(map(marks.original_of, snapshots)):
+                await self._conflicts.prune(snapshots)
+                return
             own = [index for index in snapshots if index.origin == context.node and context.core.streams.whole(index)]
             archives = standing(context.core.ctx.versions(folder_name(name)))
             later = [each for each in (*snapshots, *archives) if own and each.order > own[0].order]
@@ -301,14 +290,19 @@ class Directories:
 
     async def _step_back(self, name: str, last: Record, later: list[Record]) -> None:
         """End this node's epochs, so that a writer that continues them may prune them."""
-        if all(map(self._is_foreign, later)):
-            await self._set_apart(last)
+        conflicts = self._conflicts
+        if not (any(conflicts.are_of_one_writer(last, each) for each in later) or conflicts.was_deleted(last)):
+            await conflicts.create(last)
         await StreamWriter(self._context, name, None).prune(lambda history: history, ended=True)
 
     def _are_outdated(self, name: str, snapshots: list[Record], archives: list[Record]) -> bool:
-        """Whether all snapshots are this node's, and it has since written as many durable archives as are kept."""
-        core, kind = self._context.core, self._context.fleet.kind_of(name)
-        if not snapshots or kind is None or any(index.origin != self._context.node for index in snapshots):
+        """Whether all snapshots are this node's, and it has since written as many durable archives as are kept.
+
+        Snapshots skip the trash, so an archive counts only after a day, unless it is a conversion of the only one.
+        """
+        core, kind, is_foreign = self._context.core, self._context.fleet.kind_of(name), self._conflicts.is_foreign
+        if not snapshots or kind is None or any(map(is_foreign, snapshots)):
             return False
-        later = (each for each in archives if each.order > snapshots[0].order and not self._is_foreign(each))
-        return core.members.policies_agree() and sum(core.backlog.enough(each, 0, 0) for each in later) >= kind.versions
+        later = (each for each in archives if each.order > snapshots[0].order and not is_foreign(each))
+        due = (r for r in later if not self._is_recent(r) or (marks.CONVERTED_MARK in r.meta and len(snapshots) == 1))
+        return core.members.policies_agree() and sum(core.backlog.enough(each, 0, 0) for each in due) >= kind.versions

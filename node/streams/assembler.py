@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -30,12 +31,14 @@ T = TypeVar("T")
 class Assembler(ABC):
     """Calls `_refresh` for each stream that has a new record, and periodically for all."""
 
+    retries_max = math.inf  # after more consecutive failures, only a new record or a sweep repeats the attempt
+
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._stale: set[str] = set()
         self._running: set[str] = set()
         self._due_at: dict[str, float] = {}
-        self._troubles: dict[str, str] = {}
+        self._troubles: dict[str, tuple[str, int]] = {}  # the last failure, and how many there were in a row
         self._wake = asyncio.Event()
         self._threads = ThreadPoolExecutor(THREADS, "replicas")
 
@@ -46,6 +49,10 @@ class Assembler(ABC):
     @abstractmethod
     def _begun(self) -> Collection[str]:
         """Return the other streams that a sweep must visit even if they have no snapshot."""
+
+    def _known(self) -> Collection[str]:
+        """Return the streams with snapshots that a sweep visits."""
+        return self._context.core.streams.names()
 
     @abstractmethod
     def _concerns(self, record: Record) -> bool:
@@ -86,7 +93,7 @@ class Assembler(ABC):
             now = loop.time()
             if now >= sweep_at:
                 sweep_at = now + (SWEEP_SECONDS if sweep_at else 2 * HELD_SECONDS)  # a new node first catches up
-                self._stale.update(self._built(), self._begun(), self._context.core.streams.names())
+                self._stale.update(self._built(), self._begun(), self._known())
                 self._due_at = {stream: at for stream, at in self._due_at.items() if at > now}
             for stream in [each for each in self._stale - self._running if self._due_at.get(each, 0) <= now]:
                 self._stale.remove(stream)
@@ -113,9 +120,11 @@ class Assembler(ABC):
             seconds = await self._refresh(stream)
             self._troubles.pop(stream, None)
         except SporeError as error:
-            self._stale.add(stream)
-            if self._troubles.get(stream) != str(error) and not self._context.ingestor.stopping:
-                self._troubles[stream] = str(error)
+            last, failures = self._troubles.get(stream, ("", 0))
+            self._troubles[stream] = str(error), failures + 1
+            if failures < self.retries_max:
+                self._stale.add(stream)
+            if last != str(error) and not self._context.ingestor.stopping:
                 self._context.report(Report("warning", "not_published", f"could not assemble {stream}: {error}"))
         finally:
             self._running.discard(stream)

@@ -19,6 +19,7 @@ from typing import Any
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
 from node.config.errors import StartupError
 from node.config.local_host import root_of
+from node.directories.replica_trees import assembled_paths
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
@@ -102,6 +103,7 @@ def measure(directory: Path) -> dict[str, Any]:
     with usage_errors(ConfigError, StartupError):
         fleet = load_fleet(directory / HOSTS_FILE_NAME)
         root = (root_of(fleet.host(node), directory) if node else directory / "files").resolve()
+    replicas |= assembled_paths(root / OWN_FOLDER)
     tally = _Tally()
     tally.add_tree(root, lambda path: _in_root(path, replicas), root / OWN_FOLDER)
     tally.add_tree(root / OWN_FOLDER, _in_store, directory)

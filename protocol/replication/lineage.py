@@ -21,7 +21,7 @@ from hashlib import sha256
 
 from protocol.clock import SCANNED_MAX
 from protocol.context import Context
-from protocol.values import SNAPSHOT_MARK, Hlc, Record, State, text_in
+from protocol.values import SNAPSHOT_MARK, Hlc, Record, State, StoreId, text_in
 
 LINEAGE, UNSEEN = "lineage", "unseen"  # meta fields
 NOTE = "rows"  # a database's meta field: a sample of its rows, "/", and the digests of the versions compared with it
@@ -35,6 +35,11 @@ def descends(newer: Record, version: Record) -> bool:
     if text_in(newer.meta, LINEAGE) not in ("", text_in(version.meta, LINEAGE)):
         return False
     return not any(after < version.hlc < before for after, before in _unseen(newer))
+
+
+def lineage_of(store: StoreId) -> str:
+    """Return the lineage of the chains that begin on a store."""
+    return sha256(store).hexdigest()[:LINEAGE_HEX]
 
 
 def lineage_fields(record: Record) -> tuple[tuple[str, str | int], ...]:
@@ -56,7 +61,7 @@ class Lineages:
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
-        self._own = sha256(ctx.store).hexdigest()[:LINEAGE_HEX]
+        self._own = lineage_of(ctx.store)
         self._first_hlc = 0  # of the first version written since the agent started
 
     def marked(self, record: Record, versions: Sequence[Record]) -> Record:

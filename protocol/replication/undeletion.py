@@ -27,7 +27,7 @@ def is_restored(ctx: Context, version: Record) -> bool:
     return any(live.digest == version.digest for name in names for live in standing(ctx.versions(name))[:1])
 
 
-def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Record:
+def restored_record(ctx: Context, version: Record, replace_newest: bool, has_snapshots: bool = False) -> Record:
     """The record to submit for a version from the trash.
 
     It keeps the modification time and the save time, so an old checkpoint does not become the newest of its run.
@@ -35,7 +35,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
     meta = {key: value for key, value in version.meta if key != DELETED_BYTES}
     meta |= {MODIFIED: modified_ns(version), SAVED: saved_stamp(version)}
     record = replace(version, meta=tuple(sorted(meta.items())))
-    if standing(ctx.versions(version.name)) and not replace_newest:
+    if (has_snapshots or standing(ctx.versions(version.name))) and not replace_newest:
         conflict_copy = set_apart(record, _label(version))
         keeps_stamp = not (
             ctx.versions(conflict_copy.name) or ctx.expired(conflict_copy) or _was_deleted(ctx, conflict_copy)

@@ -85,6 +85,7 @@ class Revalidator:
     on_withdrawn: OnWithdrawn
     on_damaged: OnWithdrawn
     on_recognised: Callable[[Place, Place], None]
+    recognise_derived: Callable[[str], bool] = lambda path: False  # compares a path in `Places.derived` with its source
     links: ReplicaLinks = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _unsampled: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only the stat was checked
@@ -151,6 +152,8 @@ class Revalidator:
         """
         if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
+        if not place.size:  # it was assembled from a snapshot, and has no digest
+            return replace(place, inode=tree.mark) if self.recognise_derived(place.path) else None
         self.trees.forget_opened(0.0)  # a cached listing would hide the change
         self.trees.open(place)
         now = self.places.at(place.path)

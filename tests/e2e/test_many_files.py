@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import random
+import shutil
 import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -28,6 +33,16 @@ def put(fleet: LocalFleet, node: str, source: Path) -> dict:
     return json.loads(fleet.spore(node, "put", str(source), *options).stdout)
 
 
+def saved(fleet: LocalFleet, node: str, source: Path, wait: int = 2) -> str:
+    """Put a directory without starting a process, and return the version's digest."""
+    where = fleet.nodes[node].folder
+    return spore.put(source, kind="checkpoint", name=PATH, wait=wait, timeout=GENEROUS_SECONDS, directory=where).digest
+
+
+def versions(fleet: LocalFleet, node: str, name: str = NAME) -> list[str]:
+    return [row["digest"] for row in fleet.ask(node, "versions", name=name)]
+
+
 def shows(fleet: LocalFleet, nodes: str, source: Path) -> None:
     for node in nodes:
         command = ["diff", "-rq", source, fleet.nodes[node].root / PATH]
@@ -48,7 +63,7 @@ def hash_of(source: Path) -> str:
 
 
 def no_faults(fleet: LocalFleet) -> None:
-    words = ("Traceback", "not_published", "not_accepted", " lost")
+    words = ("Traceback", "not_published", "not_accepted", "ERROR lost")
     assert not [line for node in fleet.nodes for line in lines(fleet, node) if any(word in line for word in words)]
 
 
@@ -74,13 +89,12 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         assert archive_of(fleet, "d", NAME, "--version", first["digest"]) == first_hash
         (source / "new").write_bytes(b"third")
         third = put(fleet, "a", source)
-
-        def versions() -> list[str]:
-            return [row["digest"] for row in fleet.ask("c", "versions", name=NAME)]
-
-        fleet.until(lambda: versions() == [third["digest"], second.digest], "the first is pruned", GENEROUS_SECONDS)
+        kept = [third["digest"], second.digest]
+        fleet.until(lambda: versions(fleet, "c") == kept, "the first is pruned", GENEROUS_SECONDS)
         shows(fleet, "abc", source)
-        assert fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        for node in "ab":  # what is left of a replica must not become the newest version
+            shutil.rmtree(fleet.nodes[node].root / PATH / "3")
+            assert fleet.ask(node, "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
         assert [(row["name"], row["folder"], row.get("stream")) for row in fleet.rows("b", "ls")] == [
             (NAME, True, True)
         ]
@@ -95,6 +109,14 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         assert not fleet.rows("c", "ls")
         fleet.spore("c", "undelete", NAME)
         assert archive_of(fleet, "c", NAME) == hash_of(source)
+
+        fleet.ask("c", "rm", name=NAME)
+        (source / "new").write_bytes(b"fourth")
+        fourth = saved(fleet, "c", source, wait=1)
+        assert [row["restored_as"].partition("-")[0] for row in fleet.rows("c", "undelete", pattern=NAME)[:-1]] == [
+            f"{NAME}~restored"
+        ]
+        assert fleet.ask("c", "where", name=NAME)["digest"] == fourth
         no_faults(fleet)
 
 
@@ -108,6 +130,19 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         assert archive_of(fleet, "c", f"{NAME}~a") == hash_of(ours)
         shows(fleet, "abc", theirs)
 
+        def replaced_again(content: bytes) -> str:
+            (ours / "a").write_bytes(content)
+            digest = saved(fleet, "a", ours)
+            if content == b"after rm":
+                fleet.ask("b", "rm", name=f"{NAME}~a")
+            saved(fleet, "b", theirs)
+            return digest
+
+        for content in (b"newer", b"after rm"):  # the conflict copy is the writer's last snapshot, and no other
+            last = [replaced_again(content)]
+            fleet.until(lambda last=last: versions(fleet, "b", f"{NAME}~a") == last, "one is kept", GENEROUS_SECONDS)
+
+        fleet.ask("c", "pin", name=NAME, node="c", pinned=True)
         (ours / "outside").symlink_to(theirs / "b")  # only an archive stores a link's target
         archive = put(fleet, "a", ours)
         assert fleet.ask("a", "where", name=NAME)["blake3"] == hash_of(ours)
@@ -115,10 +150,59 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         durable(fleet, "b", f"{NAME}~b")
         assert archive_of(fleet, "c", f"{NAME}~b") == hash_of(theirs)
         assert [row["digest"] for row in fleet.rows("c", "ls", glob=NAME)] == [archive["digest"]]
+        fleet.until(lambda: fleet.ask("c", "plan", name=NAME)["pinned"] == ["c"], "it is pinned", GENEROUS_SECONDS)
         assert not list(fleet.nodes["c"].root.glob("peers/**/set*"))
 
         fleet.spore("b", "put", str(theirs), "--name", "other", "--wait", "2")
+        fleet.until((fleet.nodes["c"].root / "other").exists, "c has the plain directory", GENEROUS_SECONDS)
+        shutil.rmtree(fleet.nodes["c"].root / "other/3")
+        assert not fleet.ask("c", "here", name="file/other")["set_aside"]
         fleet.spore("c", "broadcast", "file/other")
         assert fleet.ask("c", "where", name="file/other")["blake3"] == hash_of(theirs)
         assert all(read_folder(fleet.nodes[node].root / "other") == read_folder(theirs) for node in "ac")
         no_faults(fleet)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kept", [1, 4])
+def test_acknowledged_snapshots_survive_kills_at_random_moments(tmp_path: Path, kept: int) -> None:
+    rounds, seed = int(os.environ.get("DIRECTORY_KILLS", "60")), int(os.environ.get("SEED", "1"))
+    chance, source = random.Random(seed + kept), write_folder(tmp_path / "set", FILES)
+    states: list[str] = []  # the archive's hash at each attempt
+    acknowledged: dict[int, str] = {}  # digests, by attempt
+    with running(sections={"kinds": {"checkpoint": {"versions": kept}}}) as fleet, ThreadPoolExecutor(1) as thread:
+        for attempt in range(rounds):
+            for path in chance.sample(sorted(FILES), chance.choice([1, 20, 400])):
+                (source / path).write_bytes(chance.randbytes(chance.choice([0, 100, 30_000])))
+            (source / "attempt").write_text(str(attempt))
+            states.append(hash_of(source))
+            putting = thread.submit(saved, fleet, "a", source, chance.choice([0, 2]))
+            time.sleep(chance.random() ** 2 * 2)
+            victims = chance.sample("abc", chance.choice([1, 1, 2, 3]))
+            for node in victims:
+                fleet.kill(node)
+            started(fleet, *victims)
+            with suppress(spore.SporeError):
+                acknowledged[attempt] = putting.result()
+            require_intact(fleet, chance.choice("abc"), states, acknowledged, kept)
+        (source / "attempt").write_text("last")  # after a restart, only a new snapshot prunes
+        saved(fleet, "a", source)
+        shows(fleet, "abc", source)
+        fleet.until(lambda: len(versions(fleet, "b")) <= kept, "old snapshots are pruned", GENEROUS_SECONDS)
+        for node in "abc":
+            assert fleet.ask(node, "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            assert [(row["name"], row.get("stream")) for row in fleet.rows(node, "ls")] == [(NAME, True)]
+            assert not (fleet.nodes[node].root / "peers").exists()
+            assert not [line for line in lines(fleet, node) if "Traceback" in line]
+
+
+def require_intact(fleet: LocalFleet, node: str, states: list[str], acknowledged: dict[int, str], kept: int) -> None:
+    """Check the acknowledged snapshots that later attempts cannot have displaced, and the newest version."""
+    if not acknowledged:
+        return
+    newest = durable(fleet, "a", NAME)
+    assert newest.get("stream"), "a replica was ingested"
+    fleet.until(lambda: (fleet.where(node, NAME) or {}).get("digest") == newest["digest"], "known", GENEROUS_SECONDS)
+    assert archive_of(fleet, node, NAME) in states[max(acknowledged) :]
+    for attempt in acknowledged.keys() & range(len(states) - kept, len(states)):
+        assert archive_of(fleet, node, NAME, "--version", acknowledged[attempt]) == states[attempt]

@@ -344,7 +344,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "lets a restored version silently replace a newer one",
         "protocol/replication/undeletion.py",
-        "if standing(ctx.versions(version.name)) and not replace_newest:",
+        "if (has_snapshots or standing(ctx.versions(version.name))) and not replace_newest:",
         "if False:",
         "-x tests/e2e/test_trash.py -k another_path",
     ),

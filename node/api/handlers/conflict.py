@@ -123,6 +123,8 @@ class ConflictHandler:
 
     async def _set_aside(self, record: Record, path: str) -> str:
         """Save the user's file at `path` as a separate artifact. Returns its name, or "" if no copy is needed."""
+        if await asyncio.to_thread(self.agent.directories.replicas.trees.recognised, path):
+            return ""  # assembled from a snapshot; checked first, because it may be removed at any moment
         place = self.agent.manifest.place(path)
         status = await asyncio.to_thread(_status, self.agent.store.root / path)
         if status is None or (place is not None and place.digest == record.digest):

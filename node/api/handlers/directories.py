@@ -23,7 +23,7 @@ from node.directories import marks
 from node.directories.service import Request
 from node.ipc.errors import ApiError
 from node.ipc.interface import JsonObject, PutRequest
-from protocol.composites import Position, index_name
+from protocol.composites import INHERITED_MARK, Position, index_name
 from protocol.errors import Code, SporeError, code_of, reason_of
 from protocol.fleet import WATCH_KIND, Kind
 from protocol.gossip.capabilities import STREAMS
@@ -33,6 +33,8 @@ from protocol.values import Record
 from storage.blobstore.access import real_root
 from storage.errors import FileChangingError
 from storage.portable.sources import changed_error
+
+NAME_BYTES_MAX = 300  # the metadata of a conflict copy includes the name
 
 
 @dataclass(frozen=True)
@@ -80,8 +82,11 @@ class DirectoryHandler:
         except ApiError as error:
             # The notice goes first: released clients recognize a timeout by the end of the message.
             raise ApiError(f"{replaced['message']}; {error.message}", code=error.code) if replaced else error from None
-        copies = max(agent.core.streams.remote_copies(index), wait_copies) + (not agent.core.ctx.excluded)
-        response = r.Put(**described(agent, index), kind=kind, copies=copies)
+        inherited = (each for each in agent.core.streams.whole(index) or () if INHERITED_MARK in each.meta)
+        is_here = not agent.core.ctx.excluded and all(agent.core.backlog.has_bytes(each.digest) for each in inherited)
+        copies = max(agent.core.streams.remote_copies(index), wait_copies) + is_here
+        size = described(agent, index)["size"]
+        response = r.Put(name=name, digest=index.digest.hex(), size=size, kind=kind, copies=copies)
         return {**response, "replaced": replaced} if replaced else response
 
     def _name(self, kind: Kind, artifact: str, copies: int) -> str:
@@ -92,9 +97,12 @@ class DirectoryHandler:
             check_name(index_name(name, Position("0" * 16, 0)))
         except InvalidNameError:
             return ""
+        if len(name.encode()) > NAME_BYTES_MAX:
+            return ""
         is_series = bool(kind.newest_kept) and series_of(folder_name(name)) is not None
         is_deleted_by_rule = is_series or kind.expire_after_seconds is not None or kind.delete == "propagate"
-        if is_deleted_by_rule or kind.name == WATCH_KIND or needs_one_piece(kind, core.streams.is_declared(name)):
+        is_pinned_archive = core.streams.is_declared(folder_name(name)) and not agent.directories.snapshots(name)
+        if is_deleted_by_rule or kind.name == WATCH_KIND or needs_one_piece(kind, is_pinned_archive):
             return ""
         routings = (core.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
         has_backups = any(routing.allowed_external_storage for routing in routings)  # programs read `NAME.tar` there
@@ -105,7 +113,7 @@ class DirectoryHandler:
 
     async def as_archive(self, name: str) -> str:
         """Store a name's newest version as an archive if it is a directory's snapshot. Return its record name."""
-        if not marks.is_directory(index := newest_of(self.agent, name)):
+        if not marks.is_directory(index := newest_of(self.agent, name)) or marks.original_of(index):
             return name
         copy = await DirectoryCopy.open(self.agent, index)
         try:

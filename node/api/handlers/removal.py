@@ -148,7 +148,8 @@ class RemovalHandler:
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)
-        row = r.MatchRow(**facts, folder=is_folder(record.name) or is_directory(record), match=match)
+        folder = is_folder(record.name) or is_directory(record)
+        row = r.MatchRow(name=facts["name"], digest=facts["digest"], size=facts["size"], folder=folder, match=match)
         return {**row, "stream": True} if is_composite(record.name) else row
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:

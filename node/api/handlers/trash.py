@@ -67,7 +67,6 @@ class TrashHandler:
 
     def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[Found]:
         """Choose one version to restore per name, oldest deletion first, because the trash evicts in that order."""
-        ctx = self.agent.core.ctx
         by_name: defaultdict[str, list[Found]] = defaultdict(list)
         for each in [*found, *self._still_kept(pattern, version)]:
             if each.trashed.record.digest.hex().startswith(version):
@@ -77,11 +76,15 @@ class TrashHandler:
             exact = [name for name in exact if is_folder(name)]
         if replace and by_name and not (exact or version):
             raise ApiError("--replace needs one exact name, or --version", EXIT_USAGE)
-        names = exact or [name for name in by_name if version or not standing(ctx.versions(name))]
+        names = exact or [name for name in by_name if version or not self._is_in_use(name)]
         if version and len({each.trashed.record.digest for name in names for each in by_name[name]}) > 1:
             raise ApiError(f"several versions begin with {version}; give more digits of the digest", EXIT_USAGE)
         chosen = [max(by_name[name], key=lambda each: each.trashed.record.order) for name in names]
         return sorted(chosen, key=lambda each: each.trashed.at_ns)
+
+    def _is_in_use(self, name: str) -> bool:
+        """Whether a name has a live version, or a snapshot of a directory."""
+        return bool(standing(self.agent.core.ctx.versions(name)) or self.agent.directories.snapshots(called(name)))
 
     def _still_kept(self, name: str, version: str) -> list[Found]:
         """List a name's versions that are not in the trash yet. `--version` restores these too, so that the undo
@@ -102,12 +105,13 @@ class TrashHandler:
         """Restore one version from the first node whose copy is intact. A failure is reported in `error`."""
         ctx, version = self.agent.core.ctx, found.trashed.record
         live = standing(ctx.versions(version.name))[:1]
+        is_in_use = self._is_in_use(version.name)
         is_newest = any(each.digest == version.digest for each in live)
-        record = live[0] if is_newest else restored_record(ctx, version, replace)
-        tombstones = [each for each in ctx.versions(version.name)[:1] if not live]
+        record = live[0] if is_newest else restored_record(ctx, version, replace, is_in_use)
+        tombstones = [each for each in ctx.versions(version.name)[:1] if not is_in_use]
         older = any(not tombstone.deletes(version.digest) for tombstone in tombstones)
         row: r.UndeleteRow = {**version_of(version), "restored_as": record.name, "older": older, "error": ""}
-        if is_newest or (not replace and live and is_restored(ctx, version)):
+        if is_newest or (not replace and is_in_use and is_restored(ctx, version)):
             return row
         failures = []
         for node in sorted(found.nodes, key=lambda node: node != self.agent.node):

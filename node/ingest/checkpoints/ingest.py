@@ -145,7 +145,7 @@ class CheckpointIngestor:
             self._ingestor.spawn(watcher.rescan())
 
     def _is_safe(self, path: str) -> bool:
-        place = self._ingestor.manifest.place(f"{path}/")
+        place = self._ingestor.manifest.place(f"{path}/") or self._ingestor.blobstore.place_at(f"{path}/")
         return place is not None and (place.published or self._ingestor.is_durable(place.digest))
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from node.directories import source
 from node.directories.archive import SnapshotArchive
-from node.directories.replica_trees import ReplicaTrees
+from node.directories.replica_trees import ReplicaTrees, assembled_paths
 from node.directories.source import NeedsArchive, Update, require_unchanged, scan
 from node.watch.access import Access
 from node.watch.parts import Parts
@@ -217,6 +217,7 @@ def test_a_new_replica_keeps_the_unchanged_files_and_is_known_after_a_restart(fl
     fleet.trees = ReplicaTrees(fleet.bench.blobstore, bool)
     fleet.trees.load()
     assert fleet.bench.blobstore.place_at("set/").published
+    assert assembled_paths(fleet.bench.blobstore.store.own) == {"set/"}
     (fleet.source / "1/1.txt").write_bytes(b"x" * 50)
     fleet.snapshot()
     fleet.assemble()
@@ -252,4 +253,45 @@ def test_a_file_that_a_user_adds_while_the_new_replica_is_built_stays(fleet, mon
     )
     with pytest.raises(SporeError):
         fleet.assemble()
+    assert read_folder(fleet.replica) == FILES | {"mine": b"late"}
+
+
+def test_a_replica_is_recognised_by_its_content_after_its_disk_was_copied_or_files_were_deleted(fleet):
+    fleet.snapshot()
+    fleet.assemble()
+    shutil.rmtree(fleet.replica)
+    shutil.copytree(fleet.source, fleet.replica)
+    assert fleet.trees.recognised("set/")
+    assert fleet.trees.is_whole(STREAM)
+    shutil.rmtree(fleet.replica / "0")
+    assert fleet.trees.recognised("set/")
+    assert not fleet.trees.is_whole(STREAM)
+    fleet.assemble()
+    assert read_folder(fleet.replica) == FILES
+    (fleet.replica / "0/0.txt").rename(fleet.replica / "0/renamed.txt")
+    assert not fleet.trees.recognised("set/")
+
+
+def test_a_replica_whose_agent_was_killed_before_the_rename_is_assembled_again(fleet, monkeypatch):
+    def killed(*_):
+        raise SystemExit
+
+    fleet.snapshot()
+    monkeypatch.setattr(ReplicaTrees, "_rename_new", killed)
+    with pytest.raises(SystemExit):
+        fleet.assemble()
+    restarted = ReplicaTrees(fleet.bench.blobstore, bool)
+    restarted.load()
+    assert not restarted.notes
+
+
+def test_a_file_that_a_user_adds_while_the_replica_is_removed_stays(fleet, monkeypatch):
+    fleet.snapshot()
+    fleet.assemble()
+    detach = ReplicaTrees._detach
+    monkeypatch.setattr(
+        ReplicaTrees, "_detach", lambda *given: ((fleet.replica / "mine").write_bytes(b"late"), detach(*given))
+    )
+    with pytest.raises(SporeError):
+        fleet.trees.remove(STREAM, to_trash=False)
     assert read_folder(fleet.replica) == FILES | {"mine": b"late"}
