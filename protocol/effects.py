@@ -226,12 +226,16 @@ class Publication:
 
     An existing file at `path` is moved aside if its digest is `over`. Any other file there belongs to a user and is not
     touched: the data is then stored at `beside`, or below `.spore/` if `beside` is None.
+
+    With `spare`, no WAL entry or other version needs the private copy, which is deleted after the publication. The
+    published file may then be a hard link to it.
     """
 
     record: Record
     path: str | None
     over: Digest = NO_DIGEST
     beside: str | None = None
+    spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)

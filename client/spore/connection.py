@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar, Union
 
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
-from spore.local_socket import SOCKET_NAME, address_of
+from spore.local_socket import SOCKET_NAME, address_of, attached
 from spore.portable.errors import FileError
 from spore.values import JsonObject
 
@@ -166,12 +166,13 @@ class Connection:
         given = {name: value for name, value in arguments.items() if value is not None}
         self.send(json.dumps({"id": number, "do": command, **given}, default=os.fspath).encode() + b"\n")
 
-    def send(self, content: bytes | memoryview) -> None:
-        view, began = memoryview(content), time.monotonic()
+    def send(self, content: bytes | memoryview, descriptor: int | None = None) -> None:
+        """Send bytes. A descriptor goes with a single byte."""
+        view, began, flags = memoryview(content), time.monotonic(), getattr(socket, "MSG_NOSIGNAL", 0)
         while view:
             check_cancelled()
             try:
-                view, began = view[self.sock.send(view, getattr(socket, "MSG_NOSIGNAL", 0)) :], time.monotonic()
+                view, began = view[self.sock.sendmsg([view], attached(descriptor), flags) :], time.monotonic()
             except socket.timeout:
                 self._check_timeout(began)
             except OSError:

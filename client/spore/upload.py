@@ -8,9 +8,10 @@ import re
 import select
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -19,10 +20,15 @@ from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES, widen
 from spore.portable.sources import (
+    MARKER,
     SOURCE_PATH_MAX,
     Archive,
+    Passed,
+    Piece,
+    Span,
     encode_source_path,
-    file_blocks,
+    file_pieces,
+    passable,
     signature,
     snapshot_request,
 )
@@ -43,9 +49,10 @@ class Content:
     size: int
     mode: int
     mtime_ns: int
-    blocks: Callable[[], Iterable[bytes | memoryview]]
+    pieces: Callable[[bool], Iterable[Piece | memoryview]]  # the argument says whether to pass descriptors
     folder: bool = False
     snapshot: bool = False
+    passable: Sequence[Span] = ()  # the ranges that the agent may read from descriptors
 
 
 def put(
@@ -175,6 +182,7 @@ def _send(
         "mode": content.mode,
         "folder": content.folder or None,
         "snapshot": content.snapshot or None,
+        "files": content.passable if content.passable and _takes_descriptors(agent) else None,
         "timeout_seconds": limit.left(),
     }
     try:
@@ -189,19 +197,44 @@ def _send(
     return _stream(agent, {**request, "snapshot": None}, content, progress)
 
 
+def _takes_descriptors(agent: Connection) -> bool:
+    try:
+        return bool(agent.ask("descriptors")["usable"])
+    except OldAgent:
+        return False
+
+
+def _taken(agent: Connection, passed: Passed) -> Iterator[int]:
+    """Yield the byte counts that the agent takes from a descriptor, until it wants more content."""
+    ready = False
+    while not ready:
+        row = agent.receive()["answer"]
+        yield row["taken"] - passed.taken
+        passed.taken, ready = row["taken"], row["ready"]
+
+
 def _stream(agent: Connection, request: JsonObject, content: Content, progress: OnProgress | None) -> JsonObject:
     name, done = f"{request['kind']}/{request['name']}", 0
     answers = select.poll()
     answers.register(agent.sock, select.POLLIN)
     widen(agent.sock)
     agent.request("put", request)
-    for block in content.blocks():
+    if passing := bool(request["files"]):
+        agent.receive()  # the agent is ready for descriptors
+    for piece in content.pieces(passing):
         if done and not content.snapshot and answers.poll(0):
-            agent.receive()  # a response before the last byte can only be an error, so stop sending
-        agent.send(block)
-        done += len(block)
-        if progress:
-            progress(Progress("reading", name, done, content.size))
+            agent.receive()  # an unexpected response before the last byte can only be an error, so stop sending
+        counts: Iterable[int]
+        if isinstance(piece, Passed):
+            agent.send(MARKER, piece.descriptor)
+            counts = _taken(agent, piece)
+        else:
+            agent.send(piece)
+            counts = [len(piece)]
+        for count in counts:
+            done += count
+            if progress:
+                progress(Progress("reading", name, done, content.size))
     with reporting(agent, name, progress if request["wait_copies"] else None):
         answer: JsonObject = agent.receive()["answer"]
     return answer
@@ -210,13 +243,13 @@ def _stream(agent: Connection, request: JsonObject, content: Content, progress: 
 @contextmanager
 def _opened(source: Path | memoryview) -> Iterator[Content]:
     if isinstance(source, memoryview):
-        view = source
-        yield Content(len(view), 0o644, 0, lambda: (view[at:][:BLOCK_BYTES] for at in range(0, len(view), BLOCK_BYTES)))
+        view, starts = source, range(0, len(source), BLOCK_BYTES)
+        yield Content(len(view), 0o644, 0, lambda _: (view[at:][:BLOCK_BYTES] for at in starts))
         return
     status = source.stat()
     if stat.S_ISDIR(status.st_mode):
         archive = Archive(source)
-        yield Content(archive.size, archive.mode, archive.mtime_ns, archive.blocks, folder=True)
+        yield Content(archive.size, archive.mode, archive.mtime_ns, archive.pieces, True, False, archive.passable())
     elif not stat.S_ISREG(status.st_mode):
         raise Refused(f"{source} is not a regular file; read it, and put the bytes", code="unsupported_file")
     elif databases.call_safely(databases.is_database, source):
@@ -226,11 +259,12 @@ def _opened(source: Path | memoryview) -> Iterator[Content]:
             copy = Path(folder, "copy")
             live = databases.call_in_helper(databases.snapshot, source, copy) == "snapshot"
             made_as, mtime_ns = copy.stat(), 0 if live else status.st_mtime_ns
-            yield Content(made_as.st_size, status.st_mode & 0o777, mtime_ns, lambda: _read(copy, made_as), False, live)
+            yield Content(made_as.st_size, status.st_mode & 0o777, mtime_ns, partial(_read, copy, made_as), False, live)
     else:
-        yield Content(status.st_size, status.st_mode & 0o777, status.st_mtime_ns, lambda: _read(source, status))
+        size, read = status.st_size, partial(_read, source, status)
+        yield Content(size, status.st_mode & 0o777, status.st_mtime_ns, read, passable=passable(size))
 
 
-def _read(path: Path, status: os.stat_result) -> Iterator[bytes]:
+def _read(path: Path, status: os.stat_result, passing: bool) -> Iterator[Piece]:
     with path.open("rb", buffering=0) as file:
-        yield from file_blocks(file.fileno(), signature(status), path)
+        yield from file_pieces(file.fileno(), signature(status), path, passing=passing)

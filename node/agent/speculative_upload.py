@@ -1,17 +1,19 @@
 """Uploads the chunks of a large file while a trainer still writes it, so that little remains when it is closed.
 
 This module follows growing files, asks the core for their likely receivers, and runs one sender for each receiver
-(`node.bulk.speculative_sender`). It also runs the senders that forward other nodes' uploads. Correctness does not
-depend on it: the artifact is accepted, offered, verified and acknowledged as usual, and its receivers find that they
-already have most chunks.
+(`node.bulk.speculative_sender`). A file that appears complete is sent in the same way while it is hashed. This module
+also runs the senders that forward other nodes' uploads. Correctness does not depend on it: the artifact is accepted,
+offered, verified and acknowledged as usual, and its receivers find that they already have most chunks.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import islice
 from random import SystemRandom
 from typing import TYPE_CHECKING
@@ -22,7 +24,7 @@ from node.bulk.speculative_sender import SpeculativeSender, UnfinishedFile
 from node.bulk.stream import Timeouts
 from node.config.errors import ConfigError, Findings
 from node.ingest.checkpoints.frameworks import is_temp_file
-from node.ingest.incoming_puts import IncomingPuts, is_put_key
+from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPuts, is_put_key
 from node.ingest.ingestor import NUMBER
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
 from node.ingest.open_logs import Meta, stays_open
@@ -77,13 +79,14 @@ def _series_of(file: GrowingFile) -> str:
 
 
 class SpeculativeUploader:
-    """Uploads chunks of files that are still being written. Only `_take` and `_steer_soon` run off the event loop."""
+    """Uploads chunks of files that are still being written. It runs on the event loop, unless a method differs."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._on = is_switched_on(context.env) and context.contexts.identity.facts.scope is None
         self.files: dict[int, GrowingFile] = {}
         self.puts = IncomingPuts()
+        self.hashed: dict[str, str] = {}  # the kind of each large new file that is being hashed, by path
         self._lanes: dict[Lane, SpeculativeSender] = {}
         self._receiver: SpeculativeReceiver | None = None
         self._connections: Connections | None = None
@@ -98,6 +101,7 @@ class SpeculativeUploader:
             self._receiver = SpeculativeReceiver(self._context.blobstore, self._take, self._steer_soon)
             self._context.bulk.speculative_uploads = self._receiver.answer
             self._context.ingestor.rank_alias = self._finished
+            self._context.blobstore.while_hashed = self._while_hashed
             self._context.spawn(self._context.persist(self._follow), permanent="periodic: speculative upload")
 
     def stop(self) -> None:
@@ -122,6 +126,30 @@ class SpeculativeUploader:
         """Start forwarding without waiting for the next poll. Server threads call this."""
         with suppress(RuntimeError):  # the event loop has closed
             self._context.loop.call_soon_threadsafe(self._steer)
+
+    @contextmanager
+    def _while_hashed(self, path: str, size_bytes: int) -> Iterator[None]:
+        """Upload a large file below the root during this block. Ingestion threads call this."""
+        if size_bytes < PUT_BYTES_MIN:
+            yield
+            return
+        self._context.loop.call_soon_threadsafe(self._note_hashed, path)
+        try:
+            yield
+        finally:
+            with suppress(RuntimeError):  # the event loop has closed
+                self._context.loop.call_soon_threadsafe(self.hashed.pop, path, "")
+
+    def _note_hashed(self, path: str) -> None:
+        """List a file, unless peers may have it or a base for a delta: it is from the first scan, or has a version."""
+        context, watcher = self._context, self._context.ingestor.watcher
+        kind = context.fleet.kind_of_path(path)
+        if kind is None or watcher is None or path in watcher.provenance.old:
+            return
+        with suppress(InvalidNameError, sqlite3.Error):
+            if not context.manifest.versions(name_of(kind.name, path, context.node, kind.namespace == "node")):
+                self.hashed[path] = kind.name
+                context.ingestor.writing.set()
 
     def _watch(self, kind_name: str) -> None:
         self._taken.add(kind_name)
@@ -168,6 +196,7 @@ class SpeculativeUploader:
         ]
         paths = [
             *guessed,
+            *self.hashed,
             *islice((path for path in ingestor.watcher.being_written if not stays_open(path)), PATHS_MAX),
         ]
         kinds = {path: fleet.kind_of_path(path) for path in paths if path not in ingestor.databases}
@@ -202,6 +231,8 @@ class SpeculativeUploader:
 
     def _has_grown(self, seen: Sighting) -> bool:
         """Whether a file has grown since the last poll, or has newly appeared with enough data to upload."""
+        if seen.top in self.hashed:
+            return True
         before = self._seen.get(seen.identity)
         is_new = seen.top in self._tops or seen.top in self.puts.by_key
         return seen.is_beyond(before) if before else is_new and seen.filled_bytes >= SIZE_BYTES_MIN
@@ -211,6 +242,7 @@ class SpeculativeUploader:
         if kind is None or kind.snapshot or len(self.files) >= FILES_MAX or not self._waste.allows_more(now):
             return
         with suppress(InvalidNameError):
+            was_hashed = seen.top in self.hashed
             put = self.puts.by_key.get(seen.top)
             name = put.name if put else name_of(kind.name, seen.top, context.node, kind.namespace == "node")
             name = folder_name(name) if not put and seen.path != seen.top else name
@@ -221,9 +253,12 @@ class SpeculativeUploader:
                 held = await asyncio.to_thread(context.blobstore.some_chunks, HELD_CHUNKS_MAX)
             number = SystemRandom().getrandbits(48) + 1
             file = GrowingFile(number, context.store.root, seen, name, kind, held, now, now)
+            if put:
+                file.known_leaf = partial(put.leaf, context.store.root / seen.path)
             key, sample = await asyncio.to_thread(lambda: (_series_of(file), file.sample()))
             file.barred |= self._is_like_the_last(key, sample)
-            self.files[number] = file
+            if not was_hashed or seen.top in self.hashed:  # or it was ingested meanwhile, and nothing would finish it
+                self.files[number] = file
 
     def _is_like_the_last(self, key: str, sample: bytes) -> bool:
         """Whether a file resembles its previous version, so that receivers should fetch only the differences."""

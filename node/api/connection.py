@@ -18,6 +18,7 @@ from typing import Any, cast
 from blake3 import blake3
 
 from node.api.content import Content
+from node.api.passed_files import PassedContent, spans_of
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX, widen
 from node.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
@@ -156,17 +157,15 @@ class Connection:
         put = PutRequest(**request.arguments)
         small = put.size if put.size <= INLINE_BYTES_MAX else 0
         await self._until(lambda: len(self._tasks) < REQUESTS_MAX and self._content_bytes + small <= CONTENT_BYTES_MAX)
-        if put.size <= INLINE_BYTES_MAX:
+        if put.size <= INLINE_BYTES_MAX and not put.files:
             self._begin(self._put(request.id, put, await self._reader.readexactly(put.size)), small)
         else:
             await self._stream_in(request.id, put)
 
     async def _stream_in(self, request_id: Id, put: PutRequest) -> None:
         """Start a large put, and leave the socket to its thread until the content has arrived or the put has failed."""
-        transport, loop = cast(asyncio.Transport, self._writer.transport), asyncio.get_running_loop()
-        head = await self._buffered(transport, put.size)
-        sock, wake = self._writer.get_extra_info("socket"), partial(loop.call_soon_threadsafe, self._ended.set)
-        content = Content(head, put.size - len(head), sock, wake)
+        transport = cast(asyncio.Transport, self._writer.transport)
+        content = self._content(request_id, put, await self._buffered(transport, put.size))
         task = self._begin(self._put(request_id, put, content), 0)
         if not content.left:
             transport.resume_reading()
@@ -181,6 +180,24 @@ class Connection:
                 await content.cut()
         transport.resume_reading()
         await self._skip(content.left)
+
+    def _content(self, request_id: Id, put: PutRequest, head: bytes) -> Content:
+        """Return the content of a large put. Call this while the socket is paused: asyncio would drop descriptors."""
+        soon = asyncio.get_running_loop().call_soon_threadsafe
+        sock, wake = self._writer.get_extra_info("socket"), partial(soon, self._ended.set)
+        if not put.files:
+            return Content(head, put.size - len(head), sock, wake)
+
+        def report(taken: int, ready: bool) -> None:
+            soon(self._send, {"id": request_id, "more": True, "answer": {"taken": taken, "ready": ready}})
+
+        with self._answering(request_id):
+            spans = spans_of(put.files, put.size)
+            if head:
+                raise ApiError("put: with 'files', wait for the first row before you send content", EXIT_USAGE)
+            report(0, True)
+            return PassedContent(put.size, sock, wake, spans, report)
+        raise ConnectionResetError("the start of the next line is unknown")
 
     async def _buffered(self, transport: asyncio.Transport, size_max: int) -> bytes:
         """Pause the socket, and take what was already read from it. A put may be refused before its first byte."""

@@ -12,6 +12,7 @@ from contextlib import suppress
 from node.ipc.address import BLOCK_BYTES
 from node.ipc.errors import ApiError
 from protocol.errors import Code
+from storage.blobstore.spooling import Clone
 
 POLL_MS = 100  # between checks whether the put was cancelled while its client sends nothing
 CLIENT_LEFT = "the client left before it had sent all bytes"
@@ -42,23 +43,34 @@ class Content:
                 raise ApiError(CLIENT_LEFT, code=Code.CANCELLED)
             return done
 
+    def clone_next(self, clone: Clone) -> int:
+        """If a passed file starts here and `clone` succeeds, skip its bytes and return their count. Blocks."""
+        return 0
+
     def _receive(self, sock: socket.socket, view: memoryview) -> int:
         try:
             count = sock.recv_into(view)
         except BlockingIOError:
-            waiting = select.poll()
-            waiting.register(sock, select.POLLIN)
-            waiting.poll(POLL_MS)
+            self._wait(sock)
             return 0
         except OSError:
             count = 0
+        self._count(count)
+        return count
+
+    def _wait(self, sock: socket.socket) -> None:
+        waiting = select.poll()
+        waiting.register(sock, select.POLLIN)
+        waiting.poll(POLL_MS)
+
+    def _count(self, count: int) -> None:
+        """Count bytes from the socket. A count of 0 means that the client has left."""
         self.left -= count
         self.is_cut |= not count
         if not count or not self.left:
             self._close()
             with suppress(RuntimeError):  # the event loop has closed
                 self._on_end()
-        return count
 
     async def cut(self) -> None:
         """Make reads fail, and wait until no thread uses the socket. `left` is then final."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from node.ingest.open_files import SIZE_BYTES_MIN, Sighting
 from protocol.chunks import CHUNK_BYTES
+from protocol.values import Digest
 from storage.blobstore.hashing import THREADS_MAX
 
 PUT_BYTES_MIN = 4 * SIZE_BYTES_MIN  # a smaller put is copied before its upload would begin
@@ -24,11 +25,12 @@ def is_put_key(top: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class IncomingPut:
-    """One put. `paths` are its temp files below the root, which the copying thread appends to."""
+    """One put. `paths` are its temp files below the root, which the copying thread adds to."""
 
     name: str
     kind: str
-    paths: Sequence[Path]
+    paths: Collection[Path]
+    leaf: Callable[[Path, int], Digest | None] = lambda path, index: None  # of a chunk that the copy has hashed
 
 
 class IncomingPuts:

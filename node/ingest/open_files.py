@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -75,6 +75,7 @@ class GrowingFile:
     appended: bool = False  # it grew, so use its size: ZFS reports blocks late and compresses them
     barred: bool = False  # it is a database, or is similar enough to the previous save for a delta
     leaves: dict[int, Digest] = field(default_factory=dict)  # each chunk's digest when it was first read
+    known_leaf: Callable[[int], Digest | None] = lambda index: None  # saves hashing a chunk of a put again
     sent: dict[int, int] = field(default_factory=dict)  # how often each chunk was sent
     chain: Chain = field(default_factory=Chain)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -109,7 +110,7 @@ class GrowingFile:
             return False
         with self._lock:
             if index not in self.leaves:
-                self.leaves[index] = chunk_digest(view)
+                self.leaves[index] = self.known_leaf(index) or chunk_digest(view)
             worth = self.leaves[index] != BLANK and self.leaves[index] not in self.held
             if worth:
                 self.sent[index] = self.sent.get(index, 0) + 1

@@ -49,6 +49,11 @@ def widen(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BLOCK_BYTES)  # the kernel doubles it (socket(7))
 
 
+def attached(descriptor: int | None) -> list[tuple[int, int, bytes]]:
+    """Return the ancillary data with which `sendmsg` passes a descriptor, if there is one (unix(7))."""
+    return [] if descriptor is None else [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor))]
+
+
 def user_name(user: int) -> str:
     try:
         return pwd.getpwuid(user).pw_name

@@ -28,6 +28,7 @@ class PutRequest:
     snapshot: bool = False  # the content is a snapshot of a live SQLite database, which receivers check
     folder: bool = False  # the content is a directory in the format of `storage.archive`
     share: str = ""  # JSON; the directory is one host's share of a checkpoint
+    files: list[Any] | None = None  # the offset and length of each range that the client passes as a descriptor
 
 
 class AgentApi(Protocol):

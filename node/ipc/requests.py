@@ -68,8 +68,10 @@ ROUTES: Mapping[str, Route] = {
             "snapshot": _FLAG,
             "folder": _FLAG,
             "share": _WORD,
+            "files": Argument(list, None),
         },
     ),
+    "descriptors": Route("put", {}),
     "get": Route(
         "get",
         {

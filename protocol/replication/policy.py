@@ -123,7 +123,7 @@ class Policy:
         if not free:
             return Publication(record, None)
         place = self.ctx.catalog.place(free[0])
-        return Publication(record, free[0], place.digest if place else NO_DIGEST, *free[1:])
+        return Publication(record, free[0], place.digest if place else NO_DIGEST, free[1] if free[1:] else None)
 
     def paths(self, record: Record) -> list[str]:
         """Return a version's possible paths, best first: that of its name, then one below `peers/`.

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
+from protocol.chunks import CHUNK_BYTES
 from protocol.context import Context
 from protocol.effects import Answer, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, Published
 from protocol.replication.deletion import Deletions
-from protocol.replication.policy import Policy
+from protocol.replication.policy import Policy, is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
@@ -148,8 +149,17 @@ class Publications:
         wished = [self._allowed_paths(record, received) for record in records]
         self.ctx.catalog.expect(paths=[path for paths in wished for path in paths])
         items = tuple(map(self.policy.publication, records, wished))
+        if not received:
+            items = tuple(replace(item, spare=True) if self._is_spare(item.record) else item for item in items)
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
+
+    def _is_spare(self, record: Record) -> bool:
+        """Whether a large local artifact is durable, and its private copy has no purpose once it is published."""
+        if record.size <= CHUNK_BYTES or record.origin != self.ctx.node or self.policy.backlog.of(record.digest):
+            return False
+        alone = all(other.key == record.key for other in self.ctx.catalog.sharers(record.digest))
+        return alone and not is_snapshot(self.ctx.kind(record.name), record)
 
     def _allowed_paths(self, record: Record, received: bool) -> list[str]:
         """Return the paths where a version may be written, omitting its own path if a user may have deleted it there.

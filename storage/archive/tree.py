@@ -212,7 +212,8 @@ class TreeMaker:
 
     def _take_part(self, index: int, part: Path) -> None:
         entry = self.layout.listing.entries[index]
-        os.truncate(part, entry.size)
+        if os.stat(part).st_size != entry.size:  # truncating always sets the mtime, also of other hard links
+            os.truncate(part, entry.size)
         self._files.rename(part, Path(path := f"{self._top}/{entry.path}"))
         os.chmod(path, entry.mode)
         os.utime(path, ns=(self._mtime_ns, self._mtime_ns))

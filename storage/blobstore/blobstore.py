@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from pathlib import Path
 
 from protocol.chunks import chunk_count, chunk_digest, overlap
@@ -106,7 +106,10 @@ class BlobStore:
             store, self._files, self._places, self._private, self._lookups, self.revalidator, self.trash, space
         )
         self._folder_spool = FolderSpool(self.trees, self._private, self._staging, space, copy_max_bytes)
-        self._folder_publisher = FolderPublisher(self.trees, self._staging, space, self._lookups, self.open_blob)
+        self._folder_publisher = FolderPublisher(
+            self.trees, self._staging, space, self._lookups, self.open_blob, self._private
+        )
+        self.while_hashed: Callable[[str, int], AbstractContextManager[None]] = lambda relpath, size: nullcontext()
 
     # Reading
 
@@ -396,7 +399,8 @@ class BlobStore:
         copy_max_bytes: int | None = None,
     ) -> Accepted:
         """Ingest a file below the root, if its stat is still `expected`. `take_over` overrides a peer's claim."""
-        accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
+        with self.while_hashed(relpath, expected.size if expected else 0):  # set by the speculative uploader
+            accepted = self._spool.accept_file(relpath, expected, take_over, copy_max_bytes)
         return self._remember_leaves(self.delta_bases.saves.note(accepted))
 
     def accept_outside(self, fd: int, path: Path, stamp: StatSignature, copy_max_bytes: int) -> Accepted:
@@ -407,17 +411,17 @@ class BlobStore:
         """Ingest a directory below the root as one artifact. `found` is the scanner's listing of it, if any."""
         return self._remember_leaves(self._folder_spool.accept(relpath, found, take_over))
 
-    def accept_archive(self, blocks: Stream) -> Accepted:
+    def accept_archive(self, blocks: Stream, mtime_ns: int | None = None) -> Accepted:
         """Ingest a directory that the CLI sends in the format of `storage.archive`."""
-        return self._remember_leaves(self._folder_spool.accept_archive(blocks))
+        return self._remember_leaves(self._folder_spool.accept_archive(blocks, mtime_ns))
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
         return self._remember_leaves(self._spool.accept_bytes(content, mode))
 
-    def accept_stream(self, blocks: Stream, mode: int = 0o644) -> Accepted:
+    def accept_stream(self, blocks: Stream, mode: int = 0o644, mtime_ns: int | None = None) -> Accepted:
         """Ingest a stream: into the WAL up to 64 KiB, else into a file. At most three chunks are in memory."""
-        return self._remember_leaves(self._spool.accept_stream(blocks, mode))
+        return self._remember_leaves(self._spool.accept_stream(blocks, mode, mtime_ns))
 
     def temp_file(self, size_bytes: int = 0) -> Path:
         """Return an unused temp path in staging. Raises NoSpaceError if `size_bytes` would not fit on the disk."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from protocol.effects import PrivateCopy, Referenced, Source
 from protocol.names import held_path
 from storage.archive.layout import Layout, read_listing
-from storage.archive.tree import Tree, make_parents, make_tree, read_tree, sync_tree
+from storage.archive.tree import COPIED_BYTES, Tree, make_parents, make_tree, read_tree, sync_tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
@@ -177,7 +177,7 @@ class FolderSpool:
             hashed.digest, hashed.blake3, hashed.size, tree.listing.mode, source, place, hashed.leaves, meta
         )
 
-    def accept_archive(self, stream: Stream) -> Accepted:
+    def accept_archive(self, stream: Stream, mtime_ns: int | None = None) -> Accepted:
         """Ingest a directory that arrives as an archive. Raises StoreError, and then leaves nothing behind."""
         spooled = SpooledStream(self.trees.files, self.staging, self.space, is_archive=True)
         temp_file = self.trees.temp_file()
@@ -188,7 +188,7 @@ class FolderSpool:
             source = StagedSource(self.trees.files, spooled.temp_file, spooled.staged)
             with storage_errors("store the directory of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
-                make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
+                make_tree(self.trees.files, source, layout, temp_file, time.time_ns() if mtime_ns is None else mtime_ns)
                 sync_tree(self.trees.files, temp_file, layout.listing)
                 # Write-back began during the copy. Only descriptors that were open then are sure to report its errors.
                 spooled.staged.sync(data_only=True)
@@ -206,9 +206,11 @@ class FolderSpool:
         relpath = self.trees.private_path(hashed.digest)
         self.private.pin(relpath)
         try:
-            place = self.trees.existing(hashed.digest, hashed.size)
+            place, target = self.trees.existing(hashed.digest, hashed.size), self.trees.store.root / relpath
             if place is None:
-                target = self.trees.store.root / relpath
+                self.private.note_unshared(relpath)
+            large = (entry.path for entry in tree.listing.entries if entry.size >= COPIED_BYTES)
+            if place is None or any(self.private.is_linked(target / path) for path in large):
                 self.trees.discard(target)  # remove any invalid directory at this path
                 self.trees.files.rename(temp_file, target)
                 place = self.trees.place_at(relpath, hashed.digest, hashed.size, tree)

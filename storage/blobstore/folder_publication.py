@@ -10,12 +10,14 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
 
+from protocol.clock import modified_ns
 from protocol.effects import Publication
 from protocol.errors import reason_of
 from protocol.values import Place, Record
@@ -27,9 +29,10 @@ from storage.blobstore.claims import Claims
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups
+from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import checked_parts, entry_status, refuse_own, walk
+from storage.blobstore.safe_paths import checked_parts, discard_temp_file, entry_status, refuse_own, walk
 from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
@@ -57,6 +60,7 @@ class _Named(NamedTuple):
 class BlobSource:
     trees: Trees
     blob: FolderBlob
+    link: Callable[[str], Path | None] = lambda path: None  # may return a new hard link to one of the blob's files
 
     def read(self, size: int, offset: int) -> bytes:
         content = bytearray(size)
@@ -69,7 +73,8 @@ class BlobSource:
             done += self.trees.files.pwrite(target_fd, buffer[:count], done)
 
     def part(self, size: int, offset: int) -> Path | None:
-        return None
+        layout = self.blob.layout
+        return self.link(layout.listing.entries[layout.at(offset)].path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +106,7 @@ class FolderPublisher:
     space: DiskSpace
     lookups: BlobStoreLookups
     open_blob: OpenBlob
+    private: PrivateFiles
     _naming: Lock = field(default_factory=Lock)
 
     def publish(self, item: Publication) -> Outcome:
@@ -110,7 +116,7 @@ class FolderPublisher:
         try:
             with storage_errors(f"publish {record.name}"):
                 while (named := self._name(item, temp_file)) is None:
-                    temp_file = self._make(record)
+                    temp_file = self._make(record, item.spare)
         except StoreError as error:
             return Outcome(failed=((record, reason_of(error)),))
         finally:
@@ -169,7 +175,7 @@ class FolderPublisher:
             return False
         return entry_status(self.trees.files, above.path / parts[-1]) is None
 
-    def _make(self, record: Record) -> _TempFile:
+    def _make(self, record: Record, spare: bool) -> _TempFile:
         """Extract the artifact into a synced temp directory. This consumes its staging files."""
         staged = self.staging.here(record)
         maker = self.staging.unpacked(record.digest) if staged else None
@@ -180,10 +186,25 @@ class FolderPublisher:
             blob = self.open_blob(record.digest)
             if not isinstance(blob, FolderBlob):
                 raise StoreError(f"the bytes of {record.name} are incomplete on this node and will be fetched again")
-            return self._sync(record, self._unpack(record, BlobSource(self.trees, blob), path))
+            return self._sync(record, self._make_of_blob(record, path, blob, spare))
         except BaseException:
             self.trees.discard(path)
             raise
+
+    def _make_of_blob(self, record: Record, path: Path, blob: FolderBlob, spare: bool) -> _TempFile:
+        """Copy a stored directory. The large files of a spare private copy are linked instead."""
+        links: list[Path] = []
+
+        def link(inside: str) -> Path | None:
+            links.append(temp_file := self.staging.temp_file())
+            linked = spare and self.private.link_spare(blob.place.path, inside, temp_file, modified_ns(record))
+            return temp_file if linked else None
+
+        try:
+            return self._unpack(record, BlobSource(self.trees, blob, link), path)
+        finally:
+            for temp_file in links:
+                discard_temp_file(self.trees.files, temp_file)
 
     def _make_of_staged(self, record: Record, path: Path, maker: TreeMaker | None) -> _TempFile:
         files, staging = self.trees.files, self.staging.path(record.digest)

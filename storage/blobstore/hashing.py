@@ -20,13 +20,13 @@ Read = Callable[[int], bytes | bytearray | memoryview]  # reads the chunk at an 
 Write = Callable[[bytes | bytearray | memoryview, int], None]  # stores the chunk at an offset
 
 
-def hashed_in_turns(read: Read, write: Write | None = None) -> Hasher:
+def hashed_in_turns(read: Read, write: Write | None = None, hasher: Hasher | None = None) -> Hasher:
     """Hash a file in several threads. `read(offset)` must be thread-safe and may be called past EOF; it may raise.
 
     With `write`, each chunk is also copied, in any order. `read` may then be a stream: it is called in order, by one
-    thread at a time, and never after a short chunk or an error.
+    thread at a time, and never after a short chunk or an error. Other threads may follow the leaves of `hasher`.
     """
-    turns = _Turns(read, write)
+    turns = _Turns(read, write, hasher or Hasher())
     turns.take(ALONE_CHUNKS)
     count = 1 if turns.ended else min(THREADS_MAX, _cores())
     others: list[threading.Thread] = []
@@ -61,14 +61,14 @@ def read_by(read_into: Callable[[memoryview, int], int]) -> Read:
 
 
 class _Turns:
-    def __init__(self, read: Read, write: Write | None) -> None:
+    def __init__(self, read: Read, write: Write | None, hasher: Hasher) -> None:
         self._read, self._write = read, write
         self._taking = threading.Lock()
         self._taken = 0
         self._drained = False  # the stream has ended or failed
         self._changed = threading.Condition()
         self._next = 0
-        self.hasher = Hasher()
+        self.hasher = hasher
         self.ended = False
         self.problem: BaseException | None = None
 

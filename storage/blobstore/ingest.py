@@ -140,7 +140,7 @@ class Spool:
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         return self.accept_stream([content], mode)
 
-    def accept_stream(self, stream: Stream, mode: int = 0o644) -> Accepted:
+    def accept_stream(self, stream: Stream, mode: int = 0o644, mtime_ns: int | None = None) -> Accepted:
         """Ingest a stream. Raises NoSpaceError or StorageFailedError, and then leaves nothing behind."""
         spooled = SpooledStream(self._files, self._staging, self._space, INLINE_BYTES_MAX)
         try:
@@ -148,7 +148,10 @@ class Spool:
             if spooled.temp_file is None or spooled.staged is None:
                 return _accepted(hashed, mode, Inline(spooled.inline), None)
             with storage_errors("store the content of a put"):
-                return _accepted(hashed, mode, self._keep(spooled.temp_file, spooled.staged.locate(0)[0], hashed), None)
+                fd = spooled.staged.locate(0)[0]
+                if mtime_ns is not None:
+                    self._files.futime_ns(fd, mtime_ns)
+                return _accepted(hashed, mode, self._keep(spooled.temp_file, fd, hashed), None)
         finally:
             spooled.discard()
 

@@ -3,6 +3,9 @@
 These are copies made at ingestion, snapshots, displaced versions, and versions without a path. A file gets its name by
 a hard link once it is complete and synced, so nothing is overwritten by accident. An existing file is reused if it
 matches its digest, and replaced otherwise. A put pins its copy, so that a removal that was decided earlier skips it.
+
+Once a put is durable, its copy is published by a hard link and then deleted. Users can write to the published file, so
+a copy is linked only if no other put has used it, and no put uses a copy that is linked.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from storage.errors import FileChangingError
 from storage.files import FileLayer, opened
 
 PIN_SECONDS_MAX = 600.0  # a put finishes in seconds; a forgotten pin expires after this time
+UNSHARED_MAX = 4_096  # the copies of earlier puts are copied when they are published
 
 ORPHAN_SECONDS = 600.0  # a newer file may not be committed to the manifest yet
 _VERSION_NAME = re.compile(r"[0-9a-f]{64}")
@@ -54,18 +58,22 @@ class PrivateFiles:
         self._lock = threading.Lock()
         self._pins_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._pins: dict[str, list[float]] = {}  # the expiry times of each path's pins, oldest first
+        self._unshared: dict[str, None] = {}  # the copies that one put has made and no other has used, oldest first
 
     def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: StatSignature, *, pin: bool = False) -> Place:
         """Move a synced temp file to `versions/`, or reuse a copy there. `pin` blocks deletion. Raises OSError."""
         with self._lock:
             relpath = self._store.private_path(digest)
             existing = self._existing(relpath, digest)
-            if existing is None:
+            is_new = existing is None
+            if existing is None or (pin and self.is_linked(self._store.root / relpath)):
                 self._move_into_place(temp_file, self._store.root / relpath)
                 existing = place_of(relpath, digest, stamp)
                 self._places.remember(existing)
             if pin:
                 self._pin(relpath)
+            if pin and is_new:
+                self._note_unshared(relpath)
             discard_temp_file(self._files, temp_file)
             return existing
 
@@ -79,6 +87,33 @@ class PrivateFiles:
             self.unpin(place.path)
             raise
         return PrivateCopy(place)
+
+    def is_linked(self, path: Path) -> bool:
+        """Return whether a file of a private copy may also be a published file. Raises OSError."""
+        return not self._store.shared and self._files.lstat(path).st_nlink > 1
+
+    def note_unshared(self, path: str) -> None:
+        """Note that a put has just made the private copy at this path."""
+        with self._lock:
+            self._note_unshared(path)
+
+    def _note_unshared(self, path: str) -> None:
+        if not self._store.shared and len(self._pins.get(path, ())) == 1:  # root peers link our copies
+            self._unshared[path] = None
+        if len(self._unshared) > UNSHARED_MAX:
+            del self._unshared[next(iter(self._unshared))]
+
+    def link_spare(self, path: str, inside: str, temp_file: Path, mtime_ns: int) -> bool:
+        """Hard-link a file of a private copy that is no longer needed, to publish it. False if it must be copied.
+
+        It must already have the published file's mtime, because a new one would invalidate the copy for its readers.
+        """
+        file = self._store.root / path / inside
+        with self._lock, suppress(OSError):
+            if path in self._unshared and self._files.lstat(file).st_mtime_ns == mtime_ns and not self.is_linked(file):
+                self._files.link(file, temp_file)
+                return True
+        return False
 
     def link_to_temp(self, path: Path, stamp: StatSignature) -> Path | None:
         """Hard-link a user's file to a temp path, so that it survives deletion; None if impossible. Raises OSError."""
@@ -115,6 +150,7 @@ class PrivateFiles:
             self._pin(path)
 
     def _pin(self, path: str) -> None:
+        self._unshared.pop(path, None)
         with self._pins_lock:
             self._pins.setdefault(path, []).append(time.monotonic() + PIN_SECONDS_MAX)
 
@@ -181,6 +217,7 @@ class PrivateFiles:
     def removing(self, path: str) -> Iterator[bool]:
         """Yield whether the file may be deleted, because no put depends on it. That holds throughout the block."""
         with self._lock:
+            self._unshared.pop(path, None)
             yield not self._is_pinned(path)
 
     def adopt_file(self, path: Path, place: Place) -> Place:

@@ -200,12 +200,15 @@ class Publisher:
         if blob is None:
             raise StoreError(f"the bytes of {job.record.name} are incomplete on this node and will be fetched again")
         with closing(blob):
-            require_space(blob.size)
-            if isinstance(blob, FileBlob):
-                job.source, job.is_temp_file = self._staging.temp_file(), True
-                self._clone(blob, job.source, job.record)
-            else:
+            if not isinstance(blob, FileBlob):
+                require_space(blob.size)
                 self._stage(whole(blob), job)
+                return
+            job.source, job.is_temp_file = self._staging.temp_file(), True
+            spare = job.item.spare and job.relpath is not None
+            if not (spare and self._private.link_spare(blob.place.path, "", job.source, modified_ns(job.record))):
+                require_space(blob.size)
+                self._clone(blob, job.source, job.record)
 
     def _stage(self, content: bytes, job: _Job) -> None:
         """Write inline content from the WAL to staging, as if a peer had sent it."""

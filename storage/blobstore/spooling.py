@@ -2,18 +2,21 @@
 
 Write-back starts during the copy, so the final sync has little to do. In a directory's archive, each large file gets
 its own temp file (a *part*, see `staged_bytes`), which is later renamed into the directory instead of being copied.
+If the stream has a descriptor of a file, the temp file becomes its reflink where possible, and is read to be hashed.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from protocol.chunks import CHUNK_BYTES, chunk_count
+from protocol.chunks import CHUNK_BYTES, Hasher, chunk_count
+from protocol.values import Digest
 from storage.archive.layout import ALIGNED_BYTES
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.file_io import TEMP_FILE_FLAGS, Hashed, finish
@@ -33,6 +36,8 @@ _DOING = "store the content of a put"
 _FILE_HEADER = re.compile(rb".{124}([0-7]{11})\0.{20}0.{100}ustar\0", re.DOTALL)  # size, type and magic
 _PAX_SIZE = re.compile(rb" size=(\d{1,19})\n\0*\Z")  # precedes the header of a file of 8 GiB or more
 
+Clone = Callable[[int, int], bool]  # tries to reflink this many leading bytes of a descriptor's file
+
 
 @runtime_checkable
 class Readable(Protocol):
@@ -45,13 +50,20 @@ class Readable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Followed:
-    """A stream whose caller reads the temp files while they grow. `paths` receives each that holds one whole file."""
+    """A stream whose caller reads the temp files while they grow."""
 
     source: Readable
-    paths: list[Path] = field(default_factory=list)
+    clone_next: Callable[[Clone], int] = lambda clone: 0  # offers a file that starts here; returns the bytes skipped
+    paths: dict[Path, int] = field(default_factory=dict)  # each temp file that holds one whole file; its first chunk
+    hasher: Hasher = field(default_factory=Hasher)
 
     def read_into(self, view: memoryview) -> int:
         return self.source.read_into(view)
+
+    def leaf(self, path: Path, index: int) -> Digest | None:
+        """Return the digest of a temp file's chunk, if it is hashed already."""
+        index += self.paths[path]
+        return self.hasher.leaves[index] if index < len(self.hasher.leaves) else None
 
 
 Stream = Iterable[bytes] | Readable
@@ -65,7 +77,8 @@ class SpooledStream:
     ) -> None:
         self._files, self._staging, self._space = files, staging, space
         self._in_memory_max, self._is_archive = in_memory_max, is_archive
-        self._paths: list[Path] = []
+        self._paths: dict[Path, int] = {}
+        self._cloned: set[int] = set()  # the offsets of the chunks that a reflink has stored
         self.inline = b""
         self.temp_file: Path | None = None
         self.staged: StagedBytes | None = None
@@ -74,15 +87,22 @@ class SpooledStream:
         """Store and hash the whole stream, without syncing it. Raises StoreError, or the stream's own error."""
         self._space.require_local(0)
         source = stream if isinstance(stream, Readable) else _Blocks(stream)
-        self._paths = stream.paths if isinstance(stream, Followed) else []
+        followed = stream if isinstance(stream, Followed) else Followed(source)
+        self._paths = followed.paths
 
         def read_into(view: memoryview, offset: int) -> int:
+            if offset not in self._cloned:
+                skipped = followed.clone_next(partial(self._clone, offset))
+                self._cloned.update(range(offset, offset + skipped, CHUNK_BYTES))
+            if offset in self._cloned:
+                with storage_errors(_DOING):
+                    return self._opened().read_into(view, offset)
             count = source.read_into(view)
             with storage_errors(_DOING):
                 self._prepare(view[:count], offset)
             return count
 
-        return finish(hashed_in_turns(read_by(read_into), self._write))
+        return finish(hashed_in_turns(read_by(read_into), self._write, followed.hasher))
 
     def discard(self) -> None:
         """Close and remove the temp files that have not been moved away."""
@@ -95,19 +115,38 @@ class SpooledStream:
         discard_temp_file(self._files, self.temp_file)
         self.temp_file = self.staged = None
 
-    def _prepare(self, chunk: memoryview, offset: int) -> None:
-        """Create the files that this chunk and the next one need. Runs for each chunk in order."""
-        if not offset and len(chunk) <= self._in_memory_max and not self._is_archive:
-            self.inline = bytes(chunk)
-            return
-        if self.temp_file is None or self.staged is None:
+    def _opened(self) -> StagedBytes:
+        if self.staged is None:
             self.temp_file = self._staging.temp_file()
             self._files.close(self._files.open(self.temp_file, TEMP_FILE_FLAGS))
             self.staged = StagedBytes(self._files, self.temp_file, None)
-            self._paths += [] if self._is_archive else [self.temp_file]
-        elif not offset % SPACE_CHECK_BYTES:
+            self._paths |= {} if self._is_archive else {self.temp_file: 0}
+        return self.staged
+
+    def _clone(self, offset: int, source_fd: int, size: int) -> bool:
+        """Store whole chunks by a reflink, if they start a temp file. Later writes to the source do not change them."""
+        with storage_errors(_DOING):
+            fd, at, left = self._opened().locate(offset)
+            if at or size % CHUNK_BYTES or size > left or (self._is_archive and not offset):
+                return False
+            try:
+                self._files.reflink(source_fd, fd)
+                cloned = self._files.fstat(fd).st_size >= size
+            except OSError:  # if the cause is more than a lack of support, the copy fails too
+                cloned = False
+            self._files.ftruncate(fd, size if cloned else 0)
+            return cloned
+
+    def _prepare(self, chunk: memoryview, offset: int) -> None:
+        """Create the files that this chunk and the next one need. Runs for each chunk in order."""
+        if self.staged is None and len(chunk) <= self._in_memory_max and not self._is_archive:
+            self.inline = bytes(chunk)
+            return
+        staged = self._opened()
+        assert self.temp_file is not None
+        if offset and not offset % SPACE_CHECK_BYTES:
             self._space.require_local(CHUNK_BYTES)
-        parts, end = self.staged.parts, offset + CHUNK_BYTES
+        parts, end = staged.parts, offset + CHUNK_BYTES
         if (
             not self._is_archive
             or len(parts) >= PARTS_MAX
@@ -116,10 +155,10 @@ class SpooledStream:
             return
         if (size := announced_size(chunk)) >= ALIGNED_BYTES:
             part = Part(end, size, end + chunk_count(size) * CHUNK_BYTES)
-            self._paths.append(self.staged.add_part(self.temp_file, part))
+            self._paths[staged.add_part(self.temp_file, part)] = end // CHUNK_BYTES
 
     def _write(self, chunk: Chunk, offset: int) -> None:
-        if self.staged is None:
+        if self.staged is None or offset in self._cloned:
             return
         with storage_errors(_DOING):
             self.staged.write(chunk, offset)

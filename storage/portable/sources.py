@@ -1,26 +1,48 @@
 """Reads a file or directory for `put`, and fails if it changes meanwhile.
 
 The last block is yielded only after the source was found unchanged. The agent discards an incomplete upload, so it
-never stores a mix of two versions.
+never stores a mix of two versions. That also holds if the agent reads the start of a large file from its descriptor.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Union
 from urllib.parse import quote
 
 from .errors import DamagedError, FileError
 from .headers import BLOCK, ZEROS, header, padding
 from .link_targets import LinkTarget
 from .scan import MANY_FILES, MODE_MASK, Scanned, in_archive_order, outline, resolve_links, scan
-from .sqlite_files import SIDECARS
-from .tar_format import ENTRIES_MAX, offsets, trailer
+from .sqlite_files import SIDECARS, SQLITE_MAGIC
+from .tar_format import ALIGNED_BYTES, ENTRIES_MAX, offsets, trailer
 
 READ_BYTES = 1 << 20
 BATCH_BYTES = 256 << 10  # headers and small files are joined into blocks of about this size, to save system calls
 SOURCE_PATH_MAX = 1_800  # characters; an agent rejects a put with more than 2,048 bytes of metadata
+PASSED_FILES_MAX = 1_000  # per put, so that their list fits into the request
+MARKER = b"\0"  # carries a descriptor, and is not part of the content
+
+Span = tuple[int, int]  # the offset and length of a range of a put's content
+
+
+@dataclass
+class Passed:
+    """A request to pass a descriptor to the agent. Set `taken` to its response before asking for the next piece."""
+
+    descriptor: int | None
+    taken: int = 0
+
+
+Piece = Union[bytes, Passed]
+
+
+def passable(size: int, offset: int = 0) -> list[Span]:
+    """Return the range that the agent may read from a file's descriptor, if the file is large: all but the last MiB."""
+    return [(offset, (size - 1) // READ_BYTES * READ_BYTES)] if size >= ALIGNED_BYTES else []
 
 
 def encode_source_path(path: Path) -> str:
@@ -48,11 +70,22 @@ def signature(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def file_blocks(
-    descriptor: int, expected: tuple[int, int, int], source: object, is_valid: Callable[[], bool] = lambda: True
-) -> Iterator[bytes]:
-    """Yield a file's content. Raises DamagedError if its inode, size or mtime changed, or `is_valid()` is false."""
+def file_pieces(
+    descriptor: int,
+    expected: tuple[int, int, int],
+    source: object,
+    is_valid: Callable[[], bool] = lambda: True,
+    passing: bool = False,
+) -> Iterator[Piece]:
+    """Yield a file's content. Raises DamagedError if its inode, size or mtime changed, or `is_valid()` is false.
+
+    With `passing`, the descriptor comes first, followed by the bytes that the agent has not taken from it.
+    """
     offset, size = 0, expected[1]
+    if passing:  # but not of a database: closing it would drop the agent's own locks on that file
+        passed = Passed(None if os.pread(descriptor, len(SQLITE_MAGIC), 0) == SQLITE_MAGIC else descriptor)
+        yield passed
+        offset = passed.taken
     while offset < size:
         block = os.pread(descriptor, min(READ_BYTES, size - offset), offset)
         offset += len(block)
@@ -76,11 +109,25 @@ class Archive:
         self._trailer = trailer(entries, self.mode, self._begins[-1])
         self.size = self._begins[-1] + len(self._trailer)
 
+    def passable(self) -> list[Span]:
+        """Return the ranges of the archive that the agent may read from descriptors."""
+        entries = zip((entry for entry, _, _ in self._found), self._contents)
+        return [span for entry, offset in entries for span in passable(entry.size, offset)][:PASSED_FILES_MAX]
+
     def blocks(self) -> Iterator[bytes]:
         """Yield the archive. Raises DamagedError if anything in the directory changes, and OSError."""
-        batch, size = [], 0
+        return (piece for piece in self.pieces() if isinstance(piece, bytes))
+
+    def pieces(self, passing: bool = False) -> Iterator[Piece]:
+        """Like `blocks`. With `passing`, each range of `passable` starts with its file's descriptor."""
+        batch: list[bytes] = []
+        size = 0
         try:
-            for piece in self._pieces():
+            for piece in self._pieces({offset for offset, _ in self.passable()} if passing else ()):
+                if isinstance(piece, Passed):
+                    yield from (b"".join(batch), piece)
+                    batch, size = [], 0
+                    continue
                 batch.append(piece)
                 size += len(piece)
                 if size >= BATCH_BYTES:
@@ -93,7 +140,7 @@ class Archive:
             raise changed_error(self._folder)
         yield b"".join([*batch, self._trailer])
 
-    def _pieces(self) -> Iterator[bytes]:
+    def _pieces(self, passed: Collection[int]) -> Iterator[Piece]:
         for index, (entry, inode, mtime_ns) in enumerate(self._found):
             head = header(entry)
             yield padding(self._contents[index] - self._begins[index] - len(head)) + head
@@ -101,7 +148,8 @@ class Archive:
                 target, flags = self._linked.get(entry.path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                 descriptor = target.open() if target else os.open(f"{self._folder}/{entry.path}", flags)
                 try:
-                    yield from file_blocks(descriptor, (inode, entry.size, mtime_ns), self._folder)
+                    expected, passing = (inode, entry.size, mtime_ns), self._contents[index] in passed
+                    yield from file_pieces(descriptor, expected, self._folder, passing=passing)
                 finally:
                     os.close(descriptor)
                 yield ZEROS[: -entry.size % BLOCK]

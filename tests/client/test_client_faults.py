@@ -152,7 +152,7 @@ def test_the_client_works_with_an_agent_of_the_first_release(
         started(fleet)
         monkeypatch.setenv("SPORE_DIR", str(fleet.nodes["a"].folder))
         monkeypatch.chdir(tmp_path)
-        models = write_folder(Path("models"), {"hex8_2p-1.pth": b"one", "hex8_2p-0.pth": os.urandom(2 << 20)})
+        models = write_folder(Path("models"), {"hex8_2p-1.pth": b"one", "hex8_2p-0.pth": os.urandom(16 << 20)})
         spore.put(models / "hex8_2p-1.pth", wait=2)
         saved = spore.put(models / "hex8_2p-0.pth", wait=2)
         assert (saved.name, saved.copies) == ("model/hex8_2p-0.pth", 3)

@@ -57,7 +57,7 @@ def archived(folder: Path) -> bytes:
     archive, tree = Archive(folder), read_tree(folder)
     ours = b"".join(archive.blocks())
     with opened(Source(folder, "kind", "name")) as theirs:
-        assert (ours == b"".join(theirs.blocks()), archive.size, archive.mode) == (True, theirs.size, theirs.mode)
+        assert (ours == b"".join(theirs.pieces(False)), archive.size, archive.mode) == (True, theirs.size, theirs.mode)
     blob = FolderBlob(Place("x/", bytes(32), 0, 0, 0, 0), folder, tree, layout.Layout(tree.listing), print)
     served = bytearray(blob.size)
     blob.read_into(memoryview(served), 0)

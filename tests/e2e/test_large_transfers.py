@@ -1,16 +1,20 @@
 """Large puts and gets between real agents: a failed put leaves its connection usable, and `get` overlaps its fetch."""
 
 import json
+import os
 import subprocess
+import time
 from pathlib import Path
 
+import psutil
 import pytest
 
+import spore
 from node.api.reader import EARLY_BYTES_MIN
 from node.ingest.incoming_puts import PUT_BYTES_MIN
 from node.ipc.client import Client, request_line
 from storage.portable.sources import Archive
-from tests.support.agents import GENEROUS_SECONDS, logged, running
+from tests.support.agents import GENEROUS_SECONDS, logged, process_id, running
 from tests.support.blobstores import some_bytes
 from tests.support.folders import read_folder, write_folder
 
@@ -65,6 +69,7 @@ def test_a_put_is_uploaded_while_it_is_copied(tmp_path: Path) -> None:
         Client(fleet.nodes["a"].folder, GENEROUS_SECONDS) as client,
     ):
         request = {"kind": "checkpoint", "name": "step", "size": len(archive), "folder": True, "wait_copies": 1}
+        request["meta"] = json.dumps([["mtime", time.time_ns()]])
         client.sock.sendall(request_line(0, "put", request) + archive[:-1])
         staging = fleet.nodes["b"].root / ".spore/staging/b"
         fleet.until(lambda: any(path.stat().st_size > 40 << 20 for path in staging.glob("draft-*")), "b has most of it")
@@ -74,3 +79,27 @@ def test_a_put_is_uploaded_while_it_is_copied(tmp_path: Path) -> None:
         logged(fleet, "a", "sent_ahead")
         assert read_folder(fleet.nodes["b"].root / "step") == files
         assert fleet.ask("a", "status")["sent_bytes"] < 1.3 * len(archive)
+
+        # The client passes a descriptor, and the origin publishes its private copy without writing it again.
+        pid, root, source = process_id(fleet, "a"), fleet.nodes["a"].root, tmp_path / "best.pth"
+        fleet.until(lambda: not list(root.glob(".spore/folders/*/weights")), "the directory is published")
+        assert (read_folder(root / "step") == files, written_bytes(pid) < 1.3 * len(archive)) == (True, True)
+        source.write_bytes(CONTENT)
+        before, own, reports = written_bytes(pid), read_bytes(os.getpid()), []
+        spore.put(source, kind="checkpoint", wait=1, progress=reports.append, directory=fleet.nodes["a"].folder)
+        assert read_bytes(os.getpid()) - own < len(CONTENT) / 4
+        assert [each.bytes_done for each in reports if each.doing == "reading"] == [EARLY_BYTES_MIN, len(CONTENT)]
+        source.write_bytes(b"overwritten")
+        fleet.until(lambda: (root / "best.pth").exists() and (root / "best.pth").stat().st_nlink == 1, "published")
+        assert ((root / "best.pth").read_bytes() == CONTENT, written_bytes(pid) - before < 1.3 * len(CONTENT)) == (
+            True,
+            True,
+        )
+
+
+def read_bytes(pid: int) -> int:
+    return int(psutil.Process(pid).io_counters().read_chars)
+
+
+def written_bytes(pid: int) -> int:
+    return int(psutil.Process(pid).io_counters().write_chars)

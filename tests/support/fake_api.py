@@ -123,6 +123,9 @@ class FakeApi:
             "copies": self.copies[name],
         }
 
+    async def descriptors(self) -> JsonObject:
+        return {"usable": True}
+
     async def _gather(self, request: PutRequest, content: AsyncIterator[bytes]) -> bytes:
         blocks = []
         async for block in content:

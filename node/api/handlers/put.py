@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import sqlite3
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -40,7 +41,7 @@ from protocol.errors import Code, reason_of
 from protocol.fleet import FILE_KIND, Kind
 from protocol.names import folder_name, name_of
 from protocol.replication.exposure import is_too_much
-from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
+from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record, number_in
 from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.blobstore.spooling import Followed, Stream
@@ -122,6 +123,10 @@ class PutHandler:
         response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
         return {**response, "replaced": replaced} if replaced else response
 
+    async def descriptors(self) -> JsonObject:
+        """Say whether a put may have `files`. Clients ask first: older agents would wait for the bytes of that put."""
+        return {"usable": sys.platform == "linux"}
+
     async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
         """Return the metadata derived from a put's source path: its umask, and whether it is in the storage root."""
         if request.origin or not request.meta:
@@ -179,17 +184,19 @@ class PutHandler:
         with ExitStack() as stack:
             blocks: Stream
             if isinstance(content, Content):
-                blocks = followed = Followed(content)
+                blocks = followed = Followed(content, content.clone_next)
                 if _is_sent_ahead(request):
-                    put = IncomingPut(name, request.kind, followed.paths)
+                    put = IncomingPut(name, request.kind, followed.paths, followed.leaf)
                     stack.enter_context(self.agent.speculative_uploader.puts.listed(put))
                     self.agent.ingestor.writing.set()
             else:
                 blocks = [content] if isinstance(content, bytes) else _blocks(content, loop)
+            # With the version's own mtime, the private copy can later be published without being copied again.
+            mtime_ns = None if request.origin else number_in(stated_meta(request), MODIFIED)
             try:
                 if request.folder:
-                    return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks)
-                return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode)
+                    return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks, mtime_ns)
+                return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode, mtime_ns)
             except StoreError as error:
                 raise ApiError(reason_of(error)) from error
 

@@ -11,13 +11,15 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from node.ipc.address import widen
+from node.ipc.address import attached, widen
 from node.ipc.client import Client, request_line, response_error
 from node.ipc.errors import CommandError
 from node.workflows.put.sources import Opened, Source, SourceError, opened
+from storage.portable.sources import MARKER, Passed
 
 BATCH_BYTES = 128 << 10  # a UNIX socket's buffer holds about 200 KiB
 
@@ -64,6 +66,13 @@ class Pipeline:
             with Client(self._directory) as client:
                 start = _Run(self, client).run(start)
 
+    @cached_property
+    def passes_descriptors(self) -> bool:
+        """Whether the agent reads large files from their descriptors. Released agents refuse the question."""
+        with suppress(CommandError, OSError), Client(self._directory) as client:
+            return bool(client.ask("descriptors")["usable"])
+        return False
+
 
 class _Run:
     """One connection of a pipeline. It ends when all requests are answered, or when an upload must be aborted."""
@@ -76,6 +85,7 @@ class _Run:
         self._changed = threading.Condition()
         self._closing = False
         self._batch = bytearray()
+        self._row: dict[str, Any] | None = None  # the agent's unread report on a put with descriptors
 
     def run(self, start: int) -> int:
         """Put the sources from index `start`, and return the index at which the next connection continues."""
@@ -113,7 +123,8 @@ class _Run:
 
     def _send(self, index: int, found: Opened) -> bool:
         """Send one source. Return False if it failed midway: only closing the connection aborts an upload."""
-        self._expect(index, found)
+        passing = bool(found.passable) and self._pipeline.passes_descriptors
+        self._expect(index, found, passing)
         if found.inline is not None:
             self._batch += found.inline
             self._tally.read_bytes += found.size
@@ -123,18 +134,42 @@ class _Run:
         self._flush()
         widen(self._client.sock)
         try:
-            for block in found.blocks():
-                self._client.sock.sendall(block)
-                self._tally.read_bytes += len(block)
-                self._pipeline._on_progress(self._tally)
+            return self._stream(index, found, passing)
         except SourceError as error:
             with self._changed:
                 self._waiting.pop(index, None)
             self._outcomes[index] = error
             return False
+
+    def _stream(self, index: int, found: Opened, passing: bool) -> bool:
+        if passing and self._until_ready(index) is None:
+            return False
+        for piece in found.pieces(passing):
+            if isinstance(piece, Passed):
+                self._client.sock.sendmsg([MARKER], attached(piece.descriptor))
+                if (taken := self._until_ready(index)) is None:
+                    return False
+                piece.taken = taken
+            else:
+                self._client.sock.sendall(piece)
+                self._tally.read_bytes += len(piece)
+                self._pipeline._on_progress(self._tally)
         return True
 
-    def _expect(self, index: int, found: Opened) -> None:
+    def _until_ready(self, index: int) -> int | None:
+        """Wait until the agent wants more content. Return the bytes that it took from a descriptor; None on failure."""
+        before = self._tally.read_bytes
+        while True:
+            self._await(lambda: self._row is not None or index not in self._waiting)
+            with self._changed:
+                row, self._row = self._row, None
+            if row is None:
+                return None
+            self._tally.read_bytes = before + row["taken"]
+            if row["ready"]:
+                return int(row["taken"])
+
+    def _expect(self, index: int, found: Opened, passing: bool) -> None:
         source = self._sources[index]
         with self._changed:
             self._waiting[index] = source
@@ -144,6 +179,8 @@ class _Run:
         header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"]]'
         if found.snapshot or found.folder:
             header["folder" if found.folder else "snapshot"] = True
+        if passing:
+            header["files"] = found.passable
         self._batch += request_line(index, "put", header | self._pipeline._terms.arguments())
 
     def _flush(self) -> None:
@@ -176,8 +213,9 @@ class _Run:
         with self._changed:
             if index is None:
                 raise response_error({"error": "the agent sent a response without an id"} | line)
-            if self._waiting.pop(index, None) is None:
-                return
-            self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
-            self._tally.answered += 1
+            if line.get("more"):
+                self._row = line["answer"]
+            elif self._waiting.pop(index, None) is not None:
+                self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
+                self._tally.answered += 1
             self._changed.notify()

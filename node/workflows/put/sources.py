@@ -10,7 +10,7 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -20,7 +20,16 @@ from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from protocol.errors import Code, code_of
 from storage.portable.errors import DamagedError, FileError
-from storage.portable.sources import Archive, changed_error, encode_source_path, file_blocks, signature
+from storage.portable.sources import (
+    Archive,
+    Piece,
+    Span,
+    changed_error,
+    encode_source_path,
+    file_pieces,
+    passable,
+    signature,
+)
 from storage.portable.sqlite_files import SQLITE_MAGIC
 
 READS_MAX = 3  # attempts to read a small file that keeps changing
@@ -59,19 +68,20 @@ class SourceError(CommandError):
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """An opened input of `spore put`. A small one is already read into `inline`. `blocks` raises SourceError."""
+    """An opened input of `spore put`. A small one is already read into `inline`. `pieces` raises SourceError."""
 
     size: int
     mode: int
     mtime_ns: int
-    read: Callable[[], Iterator[bytes]]
+    read: Callable[[bool], Iterator[Piece]]
     inline: bytes | None = None
     folder: bool = False
     snapshot: bool = False
+    passable: Sequence[Span] = ()  # the ranges that the agent may read from descriptors
 
-    def blocks(self) -> Iterator[bytes]:
+    def pieces(self, passing: bool) -> Iterator[Piece]:
         try:
-            yield from self.read()
+            yield from self.read(passing)
         except (FileError, OSError) as error:
             raise _source_error(error, EXIT_NOT_ACHIEVED) from error
 
@@ -102,7 +112,8 @@ def _source_error(error: FileError | OSError, exit_code: int) -> SourceError:
 def _open_folder(path: Path) -> Opened:
     archive = Archive(path)
     inline = b"".join(archive.blocks()) if archive.size <= INLINE_BYTES_MAX else None
-    return Opened(archive.size, archive.mode, archive.mtime_ns or time.time_ns(), archive.blocks, inline, folder=True)
+    mtime_ns = archive.mtime_ns or time.time_ns()
+    return Opened(archive.size, archive.mode, mtime_ns, archive.pieces, inline, True, passable=archive.passable())
 
 
 def _open_path(source: Source, path: Path, stack: ExitStack) -> Opened:
@@ -159,9 +170,9 @@ def _content(
 ) -> Opened:
     """Prepare to stream a large file. Read a small one now, and again if it changed."""
     for _ in range(READS_MAX):
-        read = partial(file_blocks, descriptor, signature(status), source, is_valid)
+        read = partial(file_pieces, descriptor, signature(status), source, is_valid)
         if status.st_size > INLINE_BYTES_MAX:
-            return Opened(status.st_size, mode, status.st_mtime_ns, read)
+            return Opened(status.st_size, mode, status.st_mtime_ns, read, passable=passable(status.st_size))
         inline = os.pread(descriptor, status.st_size + 1, 0)
         before, status = status, os.fstat(descriptor)
         if len(inline) == status.st_size and signature(before) == signature(status) and is_valid():

@@ -23,7 +23,7 @@ from node.bulk.speculative_sender import SpeculativeSender, _Sent
 from node.bulk.throttle import Throttle
 from node.bulk.upload_frames import FrameWriter
 from node.config.errors import ConfigError
-from node.ingest.incoming_puts import IncomingPut
+from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPut
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Sighting, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
@@ -337,6 +337,31 @@ def test_a_put_is_followed_even_if_it_pauses_before_the_first_poll(tmp_path: Pat
         kinds = guessing.puts.kinds()
         asyncio.run(guessing.update_files(guessing.puts.sightings(bench.root, list(kinds)), kinds))
     assert [(file.name, file.settled) for file in guessing.files.values()] == [("model/x", 21)]
+
+
+@pytest.mark.parametrize("why_not", ["", "small", "from the first scan", "has a version"])
+def test_only_a_large_new_file_is_listed_while_it_is_hashed(tmp_path: Path, why_not: str) -> None:
+    guessing, _ = looking(Bench(tmp_path))
+    context: Any = guessing._context
+    watcher = SimpleNamespace(provenance=SimpleNamespace(old=["models/x.pth"] * (why_not == "from the first scan")))
+    context.ingestor = SimpleNamespace(watcher=watcher, writing=asyncio.Event())
+    context.loop = SimpleNamespace(call_soon_threadsafe=lambda call, *arguments: call(*arguments))
+    context.manifest.versions = lambda name: [RECORD] * (why_not == "has a version")
+    with guessing._while_hashed("models/x.pth", PUT_BYTES_MIN - (why_not == "small")):
+        assert ("models/x.pth" in guessing.hashed, context.ingestor.writing.is_set()) == (not why_not, not why_not)
+    assert guessing.hashed == {}
+
+
+@pytest.mark.parametrize("ends_early", [False, True])
+def test_a_complete_file_is_followed_only_if_it_is_still_being_hashed(tmp_path: Path, ends_early: bool) -> None:
+    bench = Bench(tmp_path)
+    guessing, look = looking(bench)
+    bench.write("models/x.pth", CONTENT * 4)
+    assert look("models/x.pth") == []
+    guessing.hashed["models/x.pth"] = "model"
+    if ends_early:
+        bench.blobstore.some_chunks = lambda count: guessing.hashed.clear() or frozenset()
+    assert [file.settled for file in look("models/x.pth")] == ([] if ends_early else [24])
 
 
 def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path: Path) -> None:

@@ -1,6 +1,9 @@
 """The paths at which received versions are published."""
 
+from dataclasses import replace
 from typing import Any
+
+import pytest
 
 from protocol import effects as f
 from protocol import events as e
@@ -28,6 +31,18 @@ def test_an_older_version_that_arrives_later_does_not_take_the_path() -> None:
     assert alpha.core.ctx.current("checkpoint/a") == newer
     assert alpha.catalog.place("a") is not None
     assert alpha.core.ctx.holds(older.digest)
+
+
+@pytest.mark.parametrize("other", ["", "checkpoint/same"])
+def test_a_durable_put_gives_up_its_private_copy_unless_another_version_has_that_content(other: str) -> None:
+    alpha = ready()
+    out = alpha.done(replace(alpha.put("checkpoint/a", 5, watched=False), size=1 << 21))
+    made = only(out, f.Log)[0].entry.record
+    if other:
+        alpha.has(replace(made, name=other, origin="beta"))
+    out = alpha.receipt("beta", made) + alpha.receipt("gamma", made)
+    items = [item for publish in only(out, f.Publish) for item in publish.items if item.record == made]
+    assert [item.spare for item in items] == [not other]
 
 
 def test_the_record_of_a_newer_version_keeps_an_older_one_from_the_path() -> None:
