@@ -39,14 +39,15 @@ WIDEST_PREFIXES = PREFIXES >> 4  # per page, so a nearly empty manifest sends 17
 Read = Callable[[str, Sequence[object]], Awaitable[list[Row]]]
 RowsByFingerprint = dict[int, Rows]  # rows by fingerprint
 
+# Without INDEXED BY, SQLite 3.40 indexes `state` for a few hundred ranges, and then reads every record once per range.
 _RECORDS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('r.' + c for c in RECORD_COLUMNS.split(', '))} "
-    "FROM wanted JOIN records AS r ON r.state = 0 "
+    "FROM wanted CROSS JOIN records AS r INDEXED BY records_live_by_digest ON r.state = 0 "
     f"AND {digest_head('r.digest')} >= wanted.low AND {digest_head('r.digest')} < wanted.high"  # bounds are prefixes
 )
 _HOLDINGS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('h.' + c for c in HOLDING_COLUMNS.split(', '))} "
-    "FROM wanted JOIN holdings AS h ON h.digest >= wanted.low AND h.digest < wanted.high AND h.present = 1"
+    "FROM wanted CROSS JOIN holdings AS h ON h.digest >= wanted.low AND h.digest < wanted.high AND h.present = 1"
 )
 _BARE_RECORDS = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE state <> 0 "
