@@ -461,6 +461,8 @@ def _instead(model: type[Section], loc: Path) -> str:
     }
     key = str(loc[-1])
     here = inner.get(str(loc[0]), model) if len(loc) > 1 else model
+    if here is ExternalSettings and loc[-2:-1] == ("ssh",):
+        here = SshSettings
     if here is HostSettings and key in FORM_IN_A_HOST:
         return FORM_IN_A_HOST[key]
     elsewhere = [name for name, other in SECTION_MODELS.items() if key in other.model_fields]

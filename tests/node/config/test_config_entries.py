@@ -49,6 +49,7 @@ def test_addresses_are_normalized(text: str, canonical: str) -> None:
         ("sync_priority: hihg", "Did you mean high?"),
         ("root: ../x", "is not a usable path"),
         ("ssh: {usr: root}", "hosts.a.ssh.usr: this key is unknown. Did you mean user?"),
+        ("allowed_external_storage: [{host: x, path: /y, ssh: {hostkey: k}}]", "Did you mean host_key?"),
         ("ssh: root", "expected a section of `key: value` lines"),
         ("ssh: {port: 0}", "Use 1 to 65535."),
         ("exclude_from_sync: true", "Write excluded: true in the host's entry."),
