@@ -19,7 +19,7 @@ from protocol.clock import stamp_ms
 from protocol.composites import count_artifacts
 from protocol.context import Context
 from protocol.effects import DocumentChanged, Effects, Entry, Hangup, Inline, Referenced, SetTimer
-from protocol.fleet import Fleet
+from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.capabilities import FEATURES, Capabilities
 from protocol.gossip.documents import folder_of
@@ -371,7 +371,8 @@ class NodeCore:
         self.sweep.on_records(len(rows.records))
         for record in rows.records:
             self.retention.on_record(record)
-            self._note_declaration(record)
+            if record.kind == RESERVED_KIND:
+                self._note_declaration(record)
         concerned = [h for h in rows.holdings if self.backlog.awaits(h.digest) or self.swarms.awaits(h.digest)]
         self._prefetch_settled(concerned)
         for holding in concerned:

@@ -103,7 +103,8 @@ class Unprotected:
                 self.known(path)
 
     def blocked(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
-        why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # shown separately
+        if why not in (WAITING, OPEN):
+            why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # shown separately
         if path not in self._blocked and len(self._blocked) >= BLOCKED_MAX + RESERVE_MAX:
             self._overflowed = self._overflows = True
             return
@@ -197,8 +198,7 @@ class Unprotected:
 
     def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, Reason]:
         found = {}
-        for path, blocked, state in self._verified():
-            reason, size_bytes = state or ("", 0)
+        for path, blocked, (reason, size_bytes) in self._verified():
             if reason == "open" and stays_open(path):
                 continue
             with suppress(FileNotFoundError, NotADirectoryError):
@@ -222,11 +222,7 @@ class Unprotected:
 
     def _blocked_groups(self) -> Iterable[Group]:
         groups: dict[tuple[str, bool, Category], Group] = {}
-        for path, blocked, found in self._verified():
-            if found is None:
-                self.known(path)
-                continue
-            reason, size_bytes = found
+        for path, blocked, (reason, size_bytes) in self._verified():
             if reason == "waiting" and time.time() - blocked.since < INGESTING_SECONDS:
                 continue
             whole = os.path.isdir(os.path.join(self._root, path))
@@ -238,12 +234,15 @@ class Unprotected:
             group.since = min(group.since or blocked.since, blocked.since)
         return groups.values()
 
-    def _verified(self) -> Iterator[tuple[str, Blocked, tuple[Category, int] | None]]:
-        """Yield each blocked path with its current state. One query finds those that were ingested meanwhile."""
+    def _verified(self) -> Iterator[tuple[str, Blocked, tuple[Category, int]]]:
+        """Yield each blocked path with its current state, and forget those that were ingested or deleted meanwhile."""
         blocked = self._blocked.copy()
         recorded = self._stats_at(list(blocked)) if blocked else ()
         for path in sorted(blocked):
-            yield path, blocked[path], self._now(path, blocked[path], recorded)
+            if (state := self._now(path, blocked[path], recorded)) is None:
+                self.known(path)
+            else:
+                yield path, blocked[path], state
 
     def _now(
         self, path: str, blocked: Blocked, recorded: Collection[tuple[str, int, int, int]]

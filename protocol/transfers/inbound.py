@@ -275,6 +275,8 @@ class Inbound:
 
     def pump(self) -> None:
         """Start the queued downloads that are due: small artifacts in batches from one peer, large ones by ranges."""
+        if not self.wanted:  # this runs after every committed holding
+            return
         now = self.ctx.now_ms
         asks: dict[NodeId, list[Digest]] = {}
         running = sum(1 for peer, _ in self.incoming if peer == self.ctx.node)
