@@ -178,7 +178,7 @@ class Update:
                         raise FileChangingError("the request was cancelled")
                     path, file = joined(folder, name), found.files[folder][name]
                     if file.target:
-                        self._listing.put(Entry(path, file.stamp, "l", MODE_MASK, 0, file.target))
+                        self._listing.put(Entry(path, 0, "l", MODE_MASK, 0, file.target))
                     else:
                         self._take(os.open(name, FILE_FLAGS, dir_fd=fd), path, file, leaving)
                     if self._parts.is_full:
