@@ -106,7 +106,7 @@ def test_pages_are_written_at_most_five_times_on_average(appended: bool) -> None
 
 def test_a_snapshot_that_lacks_a_segment_is_refused(log: Replicator) -> None:
     """Litestream's reports 136, 224, 535 and 805 (github.com/benbjohnson/litestream/issues): missing segments."""
-    for line in (b"a" * 9_000, b"b" * 10, b"c" * 9_000):
+    for line in (b"a" * 9_000, b"b" * 3_286, b"c" * 9_000):  # the second only completes a page of the first
         append(log, line + b"\n")
     for missing in log.digests[:-1]:
         with pytest.raises(SegmentError):
