@@ -76,9 +76,10 @@ def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> list[dict[
     try:
         with watching(directory, line, display.ask):
             stored = []
+            one_by_one = len(sources) == 1 or not terms.wait_copies  # no source may wait for another one's copies
             for source in sources:
                 display.tally.oldest = source
-                stored.append(put_as_snapshot(directory, terms, source))
+                stored.append(put_as_snapshot(directory, terms, source) if one_by_one else None)
             others = [source for source, outcome in zip(sources, stored, strict=True) if outcome is None]
             pipeline = Pipeline(directory, terms, others, display.look)
             display.tally = pipeline.tally
