@@ -7,6 +7,7 @@ are copied up to a limit; beyond it, the directory is referenced in place.
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Iterator
@@ -211,14 +212,25 @@ class FolderSpool:
                 self.private.note_unshared(relpath)
             large = (entry.path for entry in tree.listing.entries if entry.size >= COPIED_BYTES)
             if place is None or any(self.private.is_linked(target / path) for path in large):
-                self.trees.discard(target)  # remove any invalid directory at this path
-                self.trees.files.rename(temp_file, target)
+                if place is None or not self._exchanged(temp_file, target):
+                    self.trees.discard(target)  # remove any invalid directory at this path
+                    self.trees.files.rename(temp_file, target)
                 place = self.trees.place_at(relpath, hashed.digest, hashed.size, tree)
                 self.trees.places.remember(place)
         except BaseException:
             self.private.unpin(relpath)
             raise
         return PrivateCopy(place)
+
+    def _exchanged(self, temp_file: Path, target: Path) -> bool:
+        """Replace an intact copy atomically, so that a crash leaves one of the two. False if that is unsupported."""
+        try:
+            self.trees.files.exchange(temp_file, target)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EINVAL, errno.ENOSYS):
+                raise
+            return False
+        return True
 
 
 def _read(folder: Path, relpath: str) -> Tree:
