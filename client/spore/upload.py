@@ -182,7 +182,8 @@ def _send(
         "mode": content.mode,
         "folder": content.folder or None,
         "snapshot": content.snapshot or None,
-        "files": content.passable if content.passable and _takes_descriptors(agent) else None,
+        # The agent hashes a reflink without responding, and a client that times out meanwhile would cancel the put.
+        "files": content.passable if content.passable and not limit.left() and _takes_descriptors(agent) else None,
         "timeout_seconds": limit.left(),
     }
     try:
