@@ -32,7 +32,7 @@ from storage.snapshots.packs import to_rewrite
 SAME_TICK_NS = 2 * 10**9  # on the coarsest file systems, a write this soon after another one changes no timestamp
 DIRTY_NS = 60 * 10**9  # a write to a mapped page changes no timestamp until the kernel has written the page back
 SHORT_PATH_MAX = 600  # characters of a directory's path, below which no file in it can exceed the limit for paths
-REWRITE_BYTES = 64 << 20  # of mostly unused or small packs, per snapshot
+REWRITE_BYTES = 64 << 20  # limits how much one snapshot rewrites of packs that are mostly unused or small
 
 
 class NeedsArchive(Exception):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterable
-from hashlib import blake2b
 
 from .headers import Entry
 from .link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
@@ -81,6 +80,8 @@ def outline(top: str) -> tuple[int, int]:
 
 
 def folder_mark(status: os.stat_result) -> int:
+    from hashlib import blake2b  # slow to import
+
     return int.from_bytes(blake2b(b"%d %d" % (status.st_dev, status.st_ino), digest_size=6).digest(), "big")
 
 

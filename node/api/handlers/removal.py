@@ -176,7 +176,7 @@ class RemovalHandler:
             raise not_found(name)
         await trash_logged(self.agent, live_versions(self.agent, name), TrashReason.DELETED)
         stream = name.rstrip("/")
-        if self.agent.directories.snapshots(called(stream)):
+        if any(map(is_directory, self.agent.core.streams.snapshots(called(stream)))):
             stream = called(stream)
             await self.agent.directories.replicas.complete(stream)
         current = self.agent.core.ctx.current(name)

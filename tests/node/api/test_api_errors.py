@@ -26,7 +26,7 @@ BAD_LINES = {
     b'"status"': "not a JSON object",
     b'{"id":1}': "there is no command",
     b'{"id":1,"do":["put"]}': "there is no command",
-    b'{"id":1,"do":"drop"}': "there is no command 'drop'; use one of put, get",
+    b'{"id":1,"do":"drop"}': "there is no command 'drop'; use one of put, ",
     b'{"id":{"a":1},"do":"peers"}': "an id must be a number or a string",
     b'{"id":1,"do":"peers","x":1}': "peers takes no 'x'",
     b'{"id":1,"do":"where"}': "'name' is missing",

@@ -44,7 +44,7 @@ def fine_timestamps(monkeypatch):
 
 
 class Fleet:
-    """One directory, its parts in memory, and the replica below one root. It stands in for `SnapshotParts`."""
+    """One directory, its parts in memory, and the replica below one root. It also fakes `SnapshotParts`."""
 
     def __init__(self, folder: Path) -> None:
         self.source, self.bench = write_folder(folder / "set", FILES), Bench(folder)

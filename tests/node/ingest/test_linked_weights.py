@@ -55,7 +55,7 @@ def test_the_watcher_and_both_puts_store_the_bytes_that_a_link_leads_to(node: No
     assert read_folder(node.root / put.source.place.path) == FILES
     assert (LINK_MARK in put.meta, OPEN_MARK in put.meta, (folder / MODEL).is_symlink()) == (True, False, True)
     with opened(Source(folder, "kind", "name")) as source:
-        archive = b"".join(source.blocks())
+        archive = b"".join(source.pieces(False))
     assert b"".join(Archive(folder).blocks()) == archive
     with tarfile.open(fileobj=io.BytesIO(archive)) as members:
         assert members.getmember(MODEL).isfile()
