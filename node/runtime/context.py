@@ -237,7 +237,12 @@ class AgentContext:
 
     async def want(self, record: Record) -> Reason:
         """Fetch content that is not stored here into staging. Returns why that failed, or `NO_REASON`."""
-        return (await self.ask(lambda number: e.Want(number, record))).error
+        ctx = self.core.ctx
+        was_listed = bool(ctx.places(record.digest))
+        why = (await self.ask(lambda number: e.Want(number, record))).error
+        # A replica that arrives meanwhile consumes the staging files, which fails the download.
+        has_arrived = not was_listed and (ctx.is_naming(record) or ctx.places(record.digest))
+        return NO_REASON if has_arrived else why
 
     def forget(self, request: int) -> None:
         """Cancel a request whose caller no longer waits for the answer."""
