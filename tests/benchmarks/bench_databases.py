@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 
 from tests.benchmarks import peers
-from tests.benchmarks.bench_peers import Table, agents, published
+from tests.benchmarks.bench_peers import Table, agents, moved_in
 from tests.benchmarks.peers import Link, run_checked, synced
 
 
@@ -54,17 +54,10 @@ def _our_database(
     with agents(folder / "agents", link) as fleet:
         copy = folder / "work.db"
         _made(copy, size)
-
-        def place(root: Path) -> None:
-            folder = root / "checkpoints"
-            folder.mkdir(parents=True, exist_ok=True)
-            shutil.copy(copy, folder / ".part")
-            (folder / ".part").rename(folder / "games.db")
-
-        published(fleet, place)
+        moved_in(fleet, shutil.copy(copy, folder / "saved"), "games.db")
         change(copy, seed)
         wire = link.transferred_bytes()
-        figures = published(fleet, place)
+        figures = moved_in(fleet, shutil.copy(copy, folder / "saved"), "games.db")
         carried = (link.transferred_bytes() - wire) / 1e6
         received = fleet.nodes["b"].root / "checkpoints/games.db"
         with sqlite3.connect(received) as connection:

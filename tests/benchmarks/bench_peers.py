@@ -6,7 +6,7 @@
     resume    a large file whose receiver is killed halfway
     control   the receiver's API latency during a bulk transfer, and the memory of both agents
 
-Reports the median seconds until fsync has returned on the receiver. The tools run in alternating rounds, and nothing is
+Reports the median seconds until the receiver has synced the data. The tools run in alternating rounds, and nothing is
 asserted. Servers run on loopback or in their own namespaces and are stopped afterwards. `--rounds`, `--mib`
 and `--db-mib` make the run smaller.
 """
@@ -17,13 +17,12 @@ import argparse
 import os
 import platform
 import shutil
-import signal
 import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -76,8 +75,7 @@ class Table:
     def beside(self, ours: str, theirs: str, key: str = "seconds") -> str:
         """Format the ratio of two medians, followed by the medians themselves."""
         one, other = self.median(ours, key), self.median(theirs, key)
-        before = f"; plus {self.median(ours, 'ingest'):.2f} s for spore to ingest" if key == "seconds" else ""
-        return f"{one / other:.2f} x ({one:.2f} s, {other:.2f} s{before})"
+        return f"{one / other:.2f} x ({one:.2f} s, {other:.2f} s)"
 
 
 @contextmanager
@@ -124,33 +122,16 @@ def agent_process(fleet: LinkedFleet, name: str) -> psutil.Process:
     return next((child for child in found.children(recursive=True) if "python" in child.name()), found)
 
 
-def published(fleet: LinkedFleet, place: Callable[[Path], None]) -> dict[str, float]:
-    """Measure wall time, CPU time and peak memory from when the receiver may start until everything is durable.
-
-    The receiver is suspended while the sender ingests the file. That time is reported separately as `ingest`.
-    """
-    receiver, frozen = agent_process(fleet, "b"), time.perf_counter()
-    receiver.send_signal(signal.SIGSTOP)
-    try:
-        place(fleet.nodes["a"].root)
-        placed = time.perf_counter()
-        wait_until(lambda: fleet.ask("a", "status")["at_risk"]["artifacts"], "the file is ingested")
-        ingest, sent_bytes = time.perf_counter() - placed, fleet.ask("a", "status")["sent_bytes"]
-        name = fleet.ask("a", "risk")[0]["name"]
-        cpu, began = cpu_of(*pids(fleet)), time.perf_counter()
-    finally:
-        receiver.send_signal(signal.SIGCONT)
-    # A node that was suspended for long is declared dead, and no transfer starts until the agents reconnect.
-    while not fleet.meshed():
-        assert time.perf_counter() - frozen < peers.TIMEOUT_SECONDS, "the agents are not connected again"
-        time.sleep(0.005)
-        later = cpu_of(*pids(fleet)), time.perf_counter()
-        if fleet.ask("a", "status")["sent_bytes"] == sent_bytes:
-            cpu, began = later
-    fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=peers.TIMEOUT_SECONDS)
-    wait_until(lambda: not fleet.ask("a", "status")["at_risk"]["artifacts"], "it is durable")
+def moved_in(fleet: LinkedFleet, source: Path, name: str) -> dict[str, float]:
+    """Move a finished file into the sender's root, and measure until `spore safe` succeeds."""
+    target = fleet.nodes["a"].root / "checkpoints" / name
+    target.parent.mkdir(parents=True, exist_ok=True)
+    peers.synced(source)
+    cpu, began = cpu_of(*pids(fleet)), time.perf_counter()
+    source.rename(target)
+    peers.until_safe(fleet, "a")
     seconds = time.perf_counter() - began
-    return {"seconds": seconds, "cpu": cpu_of(*pids(fleet)) - cpu, "rss_mib": peak_mib(fleet), "ingest": ingest}
+    return {"seconds": seconds, "cpu": cpu_of(*pids(fleet)) - cpu, "rss_mib": peak_mib(fleet)}
 
 
 # --- one large file ---
@@ -170,15 +151,8 @@ def cores(table: Table, base: Path, rounds: int, size: int) -> None:
                         os.sched_setaffinity(thread.id, allowed)
             source = base / f"cores{number}"
             fresh(source, size, 2_000 + number)
-            figures = published(fleet, lambda root, source=source: _take(source, root / "checkpoints" / source.name))  # type: ignore[misc]
-            table.add(f"cores: {what}", **figures)
+            table.add(f"cores: {what}", **moved_in(fleet, source, source.name))
             fleet.spore("a", "rm", f"checkpoint/checkpoints/{source.name}")
-            source.unlink()
-
-
-def _take(source: Path, target: Path) -> None:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    os.link(source, target)
 
 
 def streams(table: Table, folder: Path, rounds: int, size: int) -> None:
@@ -242,18 +216,13 @@ def control(table: Table, base: Path, rounds: int, size: int) -> None:
             spent: list[float] = []
             over = threading.Event()
             thread = threading.Thread(target=_probe, args=(fleet, spent, over))
-
-            def place(root: Path, content: Path = content, number: int = number) -> None:
-                (root / "checkpoints").mkdir(parents=True, exist_ok=True)
-                content.rename(root / "checkpoints" / f"control{number}")
-
             thread.start()
             try:
-                published(fleet, place)
+                moved_in(fleet, content, f"control{number}")
             finally:
                 over.set()
                 thread.join()
-            ordered = sorted(spent[1:])  # the first request waited while the receiver was suspended
+            ordered = sorted(spent)
             if ordered:
                 p99 = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
                 table.add("control: the receiver's API latency", p99_ms=p99 * 1e3, probes=float(len(ordered)))

@@ -35,13 +35,13 @@ from typing import NamedTuple
 
 from node.demo.local_fleet import LocalFleet
 from tests.benchmarks import bench_watch, peers
+from tests.benchmarks.peers import PATIENCE, succeeds
 from tests.support.agents import process_id
 from tests.support.netns import Machines, spread
 from tests.support.sshd import Sshd, sshd_in
 
 LARGE_BYTES, SHARDS, FILES = 1 << 30, 8, 20_000
 AGENT_PORT, SSH_PORT = 7946, 7947  # in a namespace
-PATIENCE = str(int(peers.TIMEOUT_SECONDS) - 100)
 COMPARE_SECONDS = 60.0
 IDLE_SECONDS, IDLE_CPU_SECONDS = 1.0, 0.1  # agents are idle once they use less CPU than this for that long
 
@@ -81,11 +81,6 @@ class Track:
 
     def put(self, source: Path) -> None:
         self.spore("a", "put", source, "--kind", "checkpoint", "--wait", len(self.receivers), "--timeout", PATIENCE)
-
-    def safe(self) -> None:
-        """Run `spore safe` until it succeeds. It gives up on a scan that takes long."""
-        command = self.fleet.command("a", "safe", "--deadline", PATIENCE)
-        peers.wait_until(partial(succeeds, command), "it is safe")
 
     def rsync(self, node: str, *copies: tuple[str, str, str]) -> None:
         """Run rsync on a node for each (remote node, source, target), and sync. `{}` stands for the remote address."""
@@ -137,10 +132,6 @@ class Track:
         if (made := self.machines) is None:
             return 0
         return sum(int(made.run(node, "cat", "/sys/class/net/eth0/statistics/tx_bytes")) for node in made.nodes)
-
-
-def succeeds(command: list[str]) -> bool:
-    return not subprocess.run(command, capture_output=True, check=False).returncode
 
 
 def cpu_seconds(servers: list[int]) -> float:
@@ -223,7 +214,7 @@ def by_moving(track: Track, source: Path, folder: str) -> Result:
     target = track.fleet.nodes["a"].root / folder / source.name
     target.parent.mkdir(parents=True, exist_ok=True)
     theirs = track.theirs(source, lambda: track.rsync_out(source))
-    ours = track.ours(source, lambda: (source.rename(target), track.safe()))
+    ours = track.ours(source, lambda: (source.rename(target), peers.until_safe(track.fleet, "a")))
     track.require_copies(target, f"{folder}/{source.name}")
     return theirs, ours
 

@@ -6,9 +6,8 @@
     killed    the same, but one receiver is killed halfway
     rsync     256 MiB to 8 receivers (`--copies`) with concurrent rsync processes on the source
 
-`seconds` runs from the record's timestamp (ingested) to the last holding's timestamp (verified, synced and committed).
-`command` is the duration of `put --wait`, including startup and hashing. Wire bytes are the total sent on all
-interfaces, including headers and ACKs. Prints every run and the median, and asserts nothing.
+`seconds` runs from the start of `spore put` until the source knows that every receiver has synced the file. Wire bytes
+are the total sent on all interfaces, including headers and ACKs. Prints every run and the median, and asserts nothing.
 """
 
 from __future__ import annotations
@@ -78,6 +77,7 @@ def put(fleet: LocalFleet, kind: str, wait: int) -> float:
     """Put a random file and return the command's duration in seconds."""
     content = fleet.folder / "content"
     content.write_bytes(os.urandom(SIZE))
+    os.sync()
     began = time.monotonic()
     fleet.spore("n0", "put", str(content), "--kind", kind, "--name", "big", "--wait", str(wait), "--json")
     return time.monotonic() - began
@@ -86,17 +86,17 @@ def put(fleet: LocalFleet, kind: str, wait: int) -> float:
 def push(base: Path, slow: str = "") -> dict[str, float]:
     with fleet_of(base, 3, slow) as (fleet, made):
         before = wire_bytes(made)
-        command = put(fleet, "checkpoint", 2)
-        seconds = fleet.ask("n0", "delivery", name="checkpoint/big")["seconds"]
+        seconds = put(fleet, "checkpoint", 2)
         sent = (wire_bytes(made) - before) / (2 * SIZE)
-        return {"seconds": seconds, "x F/u": seconds / (SIZE * 8 / UPLINK_BITS), "wire": sent, "command": command}
+        return {"seconds": seconds, "x F/u": seconds / (SIZE * 8 / UPLINK_BITS), "wire": sent}
 
 
 def many(base: Path, victim: str = "") -> dict[str, float]:
     with fleet_of(base, 9) as (fleet, made):
         content = fleet.folder / "content"
         content.write_bytes(os.urandom(SIZE))
-        before, cpu = wire_bytes(made), cpu_seconds(fleet)
+        os.sync()
+        before, cpu, began = wire_bytes(made), cpu_seconds(fleet), time.monotonic()
         fleet.spore("n0", "put", str(content), "--kind", "model", "--name", "big", "--json")
         wanted = 9
         if victim:
@@ -105,8 +105,7 @@ def many(base: Path, victim: str = "") -> dict[str, float]:
             fleet.kill(victim)
             wanted = 8
         fleet.until(lambda: _copies(fleet) >= wanted, "all have it", 300)
-        facts = fleet.ask("n0", "delivery", name="model/big")
-        seconds = max(row["seconds"] for row in facts["nodes"] if row["state"] == "delivered")
+        seconds = time.monotonic() - began
         bound = max(SIZE * 8 / UPLINK_BITS, 8 * SIZE * 8 / (9 * UPLINK_BITS))
         sent = (wire_bytes(made) - before) / (8 * SIZE) if not victim else 0.0
         return {"seconds": seconds, "x bound": seconds / bound, "wire": sent, "cpu": cpu_seconds(fleet) - cpu}

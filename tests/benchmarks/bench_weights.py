@@ -20,7 +20,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from tests.benchmarks import peers
-from tests.benchmarks.bench_peers import Table, Target, agents, published, scratch
+from tests.benchmarks.bench_peers import Table, Target, agents, moved_in, scratch
 from tests.benchmarks.peers import Link, LinkedFleet, run_checked, synced
 from tests.support.weights import trained, weights
 
@@ -38,13 +38,9 @@ def by_rsync(source: Path, target: Path, link: Link, daemon: Any) -> dict[str, f
 
 def by_agents(source: Path, name: str, link: Link, fleet: LinkedFleet) -> dict[str, float]:
     """Save the weights by atomic rename and measure their replication."""
-
-    def place(root: Path) -> None:
-        (root / "checkpoints").mkdir(parents=True, exist_ok=True)
-        shutil.copy(source, root / "saving").rename(root / "checkpoints" / name)
-
+    copy = shutil.copy(source, source.with_name("saving"))
     wire = link.transferred_bytes()
-    figures = published(fleet, place)
+    figures = moved_in(fleet, copy, name)
     figures["wire_mb"] = (link.transferred_bytes() - wire) / 1e6
     assert filecmp.cmp(source, fleet.nodes["b"].root / "checkpoints" / name, shallow=False)
     return figures
@@ -63,7 +59,7 @@ def changed_weights(rounds: int) -> list[Target]:
     what, share = "512 MiB of bf16 weights, 1% of the elements changed", table.median(OURS, "wire_mb") * 1e6 / size
     return [
         (f"{what}: bytes on the wire", "≤ 4%", f"{share:.1%}"),
-        ("the same, accepted → receipt, beside rsync over ssh at 200 Mbit/s", "≤ 0.25 x", table.beside(OURS, THEIRS)),
+        ("the same, until `spore safe`, beside rsync over ssh at 200 Mbit/s", "≤ 0.25 x", table.beside(OURS, THEIRS)),
     ]
 
 

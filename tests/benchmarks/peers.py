@@ -33,6 +33,7 @@ PACKAGES = {
 PATH = f"{os.environ['PATH']}:/usr/sbin:/sbin"
 NET = "10.93"
 TIMEOUT_SECONDS = 900.0
+PATIENCE = str(int(TIMEOUT_SECONDS) - 100)  # for the deadlines of spore's own commands
 
 
 def install() -> None:
@@ -182,3 +183,13 @@ def wait_until(true: object, what: str, seconds: float = TIMEOUT_SECONDS, every:
         if time.monotonic() > deadline:
             raise SystemExit(f"{what}: not within {seconds:g} s")
         time.sleep(every)
+
+
+def succeeds(command: Sequence[str]) -> bool:
+    return not subprocess.run(command, capture_output=True, check=False).returncode
+
+
+def until_safe(fleet: LocalFleet, node: str) -> None:
+    """Run `spore safe` until it succeeds. It gives up on a scan that takes long."""
+    command = fleet.command(node, "safe", "--deadline", PATIENCE)
+    wait_until(lambda: succeeds(command), "it is safe")
