@@ -13,7 +13,7 @@ from node.ingest.open_logs import CopyThrottle, copied_so_far, stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
 from storage.errors import FileGoneError
-from tests.support.agents import durable, holds, lines, running
+from tests.support.agents import GENEROUS_SECONDS, durable, holds, lines, running
 from tests.support.blobstores import Bench
 from tests.support.ingestors import Node
 
@@ -92,7 +92,8 @@ def test_only_formats_that_are_usable_while_growing_are_copied_while_open() -> N
 
 @pytest.mark.processes
 def test_an_open_log_is_replicated_and_its_last_lines_are_sent_before_shutdown() -> None:
-    with running(sections={"kinds": {"run": {"paths": ["runs/**"]}}}, auto_sync_interval_seconds=3600) as fleet:
+    kinds = {"kinds": {"run": {"paths": ["runs/**"]}}}
+    with running(sections=kinds, auto_sync_interval_seconds=3600, flush_seconds=GENEROUS_SECONDS) as fleet:
         (fleet.nodes["a"].root / "runs").mkdir()
         with (fleet.nodes["a"].root / "runs/train.log").open("a") as log:
             print("step 1", file=log, flush=True)

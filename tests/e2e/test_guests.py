@@ -55,7 +55,8 @@ def play(path: Path, games: int) -> None:
 def games_in(fleet: LocalFleet, name: str) -> int:
     copy = fleet.folder / "copy.db"
     copy.unlink(missing_ok=True)
-    fleet.spore("b", "get", name, "-o", str(copy))
+    holder = max(holders(fleet, "gpu1", name) & {"a", "b"})  # other members learn of the version later
+    fleet.spore(holder, "get", name, "-o", str(copy))
     with closing(sqlite3.connect(copy)) as database:
         return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
 
@@ -91,9 +92,11 @@ def test_self_play(tmp_path: Path) -> None:
         (tmp_path / "large").write_bytes(os.urandom(9 << 20))
         put = ("put", "--kind", "file", "--wait", "2", "--name")
         fleet.spore("gpu1", *put, "out/small", str(tmp_path / "small"))
+        assert fleet.spore("gpu1", *put, "out/large", str(tmp_path / "large"), "--timeout", "1", check=False).returncode
+        wait = ("wait", "file/out/large", "--copies", "2", "--timeout", "0.1")
+        fleet.until(lambda: "quota" in one_sentence(fleet.spore("gpu1", *wait, check=False).stderr), "it is refused")
         for arguments, words in {
             (*put, "elsewhere", str(tmp_path / "small")): "may not write file/elsewhere",
-            (*put, "out/large", str(tmp_path / "large"), "--timeout", "3"): "quota",
             ("revoke", "a"): "ephemeral",
             ("broadcast", "model/models/best.pth"): "is a guest",
         }.items():
@@ -155,4 +158,4 @@ def test_a_run_moves_between_guests(tmp_path: Path) -> None:
         assert (tmp_path / "restored/last.pt").read_bytes()[:1] == b"3"
         assert (tmp_path / "restored/vocabulary.bin").read_bytes() == b"v" * (40 << 20)
         fleet.until(lambda: writers("a") == writers("b") == [("gpu2",)], "the first guest's snapshots are pruned")
-        assert "finished" in fleet.spore("a", "runs").stdout
+        fleet.until(lambda: "finished" in fleet.spore("a", "runs").stdout, "a hears that the run has finished")

@@ -19,7 +19,12 @@ from tests.support.agents import GENEROUS_SECONDS, ROUTING, durable, one_sentenc
 from tests.support.paths import ROOT
 from tests.support.recipes import installed
 
-HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "d": {"provider": "four"}}
+HOSTS = {
+    "a": {"provider": "one"},  # its last flush is meant to run out of time
+    "b": {"provider": "two"},
+    "c": {"provider": "three", "flush_seconds": GENEROUS_SECONDS},
+    "d": {"provider": "four", "flush_seconds": GENEROUS_SECONDS},
+}
 
 
 @pytest.fixture
@@ -93,7 +98,7 @@ def test_a_node_is_started_examined_and_taken_out(fleet: LocalFleet, monkeypatch
 
 
 def test_restart_and_stop_work_under_the_spot_script(tmp_path: Path) -> None:
-    with LocalFleet(tmp_path / "fleet", {"a": {}}, ROUTING) as fleet:
+    with LocalFleet(tmp_path / "fleet", {"a": {"flush_seconds": GENEROUS_SECONDS}}, ROUTING) as fleet:
         directory = fleet.nodes["a"].folder
         env = installed(tmp_path) | {"SPORE_DIR": str(directory)}
         with subprocess.Popen(["sh", ROOT / "deploy/spot/spore-spot.sh", "run"], env=env) as script:

@@ -76,8 +76,12 @@ def collect(count: int, folder: Path) -> list[Path]:
         games = sum(play.games for play in plays)
         replica = collector.replica
         fleet.until(lambda: count_games(replica) == games, f"the replica has all {games} games", GENEROUS_SECONDS)
-        facts = durable(fleet, "c", NAME)
-        assert facts["blake3"] == blake3(replica.read_bytes()).hexdigest()
+
+        def is_durable() -> bool:
+            facts = fleet.where("c", NAME)
+            return bool(facts and facts["durable"] and facts["blake3"] == blake3(replica.read_bytes()).hexdigest())
+
+        fleet.until(is_durable, "b's version is the newest and is durable, says c", GENEROUS_SECONDS)
         assert not list(replica.parent.glob("*-wal")) + list(replica.parent.glob("*-shm"))
         with closing(sqlite3.connect(fleet.nodes["a"].root / PATH)) as source:  # the original must be unchanged
             assert source.execute("PRAGMA integrity_check").fetchone() == ("ok",)

@@ -70,7 +70,7 @@ def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_
         moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(then)) + f"{then % 1:.6f}"[1:]
         assert dump_of(fetched(fleet, "b", NAME, "--at", moment)) == earlier
         assert [(row["name"], row["rows"]) for row in fleet.ask("a", "find", key="641")["found"]] == [(NAME, 641)]
-        assert fleet.ask("a", "status")["lag_seconds"] == {NAME: 0}
+        fleet.until(lambda: fleet.ask("a", "status")["lag_seconds"] == {NAME: 0}, "no lag is left", GENEROUS_SECONDS)
 
         with stopped(fleet, "a"):  # a frozen agent holds no lock
             assert writer.run(f"{PLAY}; PRAGMA wal_checkpoint(TRUNCATE)") == [[0, 0, 0]]
@@ -107,7 +107,8 @@ def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_
 
 def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
     """One is a log, and the other a database with a rollback journal."""
-    hosts = {**HOSTS, "a": {**HOSTS["a"], "ephemeral": True, "issuer": False}, "b": {**HOSTS["b"], "issuer": True}}
+    rented = {**HOSTS["a"], "ephemeral": True, "issuer": False, "flush_seconds": GENEROUS_SECONDS}
+    hosts = {**HOSTS, "a": rented, "b": {**HOSTS["b"], "issuer": True}}
     with running(hosts, KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / "runs/study") as writer:
         writer.path.parent.mkdir()
         log, replica = writer.path.with_name("train.log"), fleet.nodes["b"].root / "runs/train.log"
@@ -131,6 +132,8 @@ def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -
             ]
             file.write(b" 99%")
             writer.run(PLAY)
+            # As `spore run` does, say that nothing writes any more, or the agent waits out its whole grace period.
+            fleet.ask("a", "run_end", run="study", token="0" * 8, state="finished", last=True)
             assert fleet.terminate("a") == 0
         assert fetched(fleet, "c", "run/runs/train.log").read_bytes() == log.read_bytes()
         assert dump_of(fetched(fleet, "c", "run/runs/study")) == writer.run("dump")
@@ -166,6 +169,7 @@ def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_ou
                 shows(fleet, "b", path, each.run("dump"))
             notes = fleet.nodes["b"].root / ".spore/live"
             fleet.until(lambda: len(list(notes.glob("*.json"))) == 2, "both are streams", GENEROUS_SECONDS)
+        acknowledged(fleet, name)  # so far, only b is known to have the last commit
         assert writer.path.exists()
         assert dump_of(fetched(fleet, "c", name)) == writer.run("dump")
         no_faults(fleet)
@@ -216,10 +220,11 @@ def test_wait_is_about_this_nodes_commits_when_another_node_writes_the_same_name
     name = "run/runs/study"
     with running(sections=KINDS, copy_max="1 MiB") as fleet, program(Path()) as writer:
         digests = []
-        for node in ("a", "b"):
-            writer.path = fleet.nodes[node].root / "runs/study"
-            writer.path.parent.mkdir(exist_ok=True)
-            writer.run(f"{CREATE}; {PLAY}")
+        with stopped(fleet, "a", "b"):  # or a's replica could take the path on b first
+            for node in ("a", "b"):
+                writer.path = fleet.nodes[node].root / "runs/study"
+                writer.path.parent.mkdir(exist_ok=True)
+                writer.run(f"{CREATE}; {PLAY}")
         for node in ("a", "b"):
             writer.path = fleet.nodes[node].root / "runs/study"
             writer.run(FILL)

@@ -167,6 +167,7 @@ def test_a_live_database_is_streamed_by_its_writers_host_only_and_outlives_the_m
             commit(node, create)
             commit(node)
         fleet.until(is_assembled, "the plain file", GENEROUS_SECONDS)
+        fleet.until(lambda: fleet.where("c", "game/b/games/live.db"), "c hears of b's database", GENEROUS_SECONDS)
         fleet.spore("c", "flush", check=False)  # makes it scan the shared root
         listed = json.loads(fleet.spore("c", "ls", "--json").stdout)
         assert [row["name"] for row in listed] == ["game/a/games/live.db", "game/b/games/live.db"]

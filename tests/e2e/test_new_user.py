@@ -128,7 +128,7 @@ def lose_the_first_issuer(user: User) -> None:
     user.types("b", "spore config set hosts.c.issuer true")
     user.types("b", "spore issuer c")
     eventually(lambda: user.tries("b", "spore").stderr.startswith("all is well on b"))
-    assert user.types("d", "spore doctor").endswith("0 problems, 0 warnings\n")
+    eventually(lambda: user.tries("d", "spore doctor").stdout.endswith("0 problems, 0 warnings\n"))
 
 
 def rent_and_remove_a_guest(user: User) -> None:

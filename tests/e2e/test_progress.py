@@ -27,10 +27,11 @@ def progress_when(fleet: LocalFleet, code: str, **arguments: Any) -> dict[str, A
 @pytest.mark.parametrize(("files", "size"), [(1, 16 * MIB), (16, MIB)], ids=["pulled", "pushed"])
 def test_progress_rises_under_an_egress_limit_and_names_the_limit(files: int, size: int) -> None:
     with running() as fleet:
-        fleet.ask("a", "limit", rate="0.5")
+        fleet.ask("a", "limit", rate="0.05")  # the first file must not be done before the last is accepted
         for number in range(files):
             written(fleet, "a", f"checkpoints/{number or 'one'}", os.urandom(size))
         fleet.until(lambda: fleet.ask("a", "progress")["artifacts"] == files, "all files are pending", GENEROUS_SECONDS)
+        fleet.ask("a", "limit", rate="0.5")
         first = progress_when(fleet, "rate_limited")
         assert 0 < first["bytes_done"] < first["bytes_total"] == 2 * files * size
         assert "limited to 0.5 MB/s" in first["why"]

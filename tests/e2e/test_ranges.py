@@ -146,6 +146,7 @@ def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> Non
     a, guest, content = fleet.nodes["a"].folder, fleet.nodes["g"].folder, LARGE[::-1]
     spore.put(content, kind="npz", name="one", wait=1, directory=a)
     until_known(fleet, "g", "npz/one")
+    fleet.until(lambda: not any(fleet.ask(node, "risk") for node in HOSTS), "earlier uploads end", GENEROUS_SECONDS)
     reader, before = Reader("npz/one", directory=guest), sum(sent_bytes(fleet))
     scattered, expected = [("", *each) for each in SCATTERED], [content[at : at + size] for at, size in SCATTERED]
     assert reader.read(scattered) == expected

@@ -25,7 +25,7 @@ def test_replicas_survive_their_deletion_and_the_loss_of_the_manifest(tmp_path: 
     model, batch = os.urandom(100_000), os.urandom(100)
     (tmp_path / "x.npz").write_bytes(batch)
     names = ["checkpoint/given", "npz/x.npz", "model/models/m.pth", "checkpoint/checkpoints/rotated"]
-    with running() as fleet:
+    with running(flush_seconds=GENEROUS_SECONDS) as fleet:
         b = fleet.nodes["b"]
         fleet.spore("a", "put", str(given), "--kind", "checkpoint", "--wait", "2")
         fleet.spore("a", "put", str(tmp_path / "x.npz"), "--kind", "npz", "--wait", "2")

@@ -131,13 +131,21 @@ def test_an_agent_that_is_signalled_too_stays_for_the_last_save(tmp_path: Path) 
     assert (tmp_path / "restored/late.txt").read_text() == "last\n"
 
 
+def is_zombie(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
+
+
 def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(fleet: LocalFleet, tmp_path: Path) -> None:
     namespace = ["unshare", "--user", "--map-current-user", "--pid", "--fork", "--mount-proc"]
-    with Machine(tmp_path / "container", {"SPORE_TOKEN": token_of(fleet)}) as machine:
+    env = {"SPORE_TOKEN": token_of(fleet), "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
+    with Machine(tmp_path / "container", env) as machine:
         command = ["sh", "-c", 'echo "token:$SPORE_TOKEN:"; (true &); "$@"; echo next line', "-", *training(machine)]
         machine.start("contained", command, prefix=namespace).heard("saved 10")
         (init,) = psutil.Process(machine.process.pid).children()
-        assert [child for child in init.children() if child.status() == psutil.STATUS_ZOMBIE] == []
+        machine.until(lambda: not any(map(is_zombie, init.children())), "the orphan is reaped")
         init.terminate()
         assert machine.wait() == 75, machine.said()
         assert "token::" in machine.said()

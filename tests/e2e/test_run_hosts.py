@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from tests.support.agents import running
+from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.checkpoints import saved
 from tests.support.folders import write_folder
 from tests.support.layouts import LAYOUTS, Files
@@ -88,8 +88,11 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: Loca
         common = {path: other[path] for path in other if "_rank_" not in path or "model_states" in path}
         sparse = {path: bytes(80) + other[path][80:] for path in other if path.startswith("dcp/step-100/__")}
         assert files == common | sparse | shares[host] | trackers
-    (row,) = (row for row in fleet.ask("a", "runs") if row["name"] == "layouts")
-    assert (row["step"], row["durable"]) == (100, True)
+    fleet.until(
+        lambda: [(r["step"], r["durable"]) for r in fleet.ask("a", "runs") if r["name"] == "layouts"] == [(100, True)],
+        "a hears that the snapshot of the first host, which is b now, is durable",
+        GENEROUS_SECONDS,
+    )
 
     alone = hosts[0]
     shutil.rmtree(alone.outputs)

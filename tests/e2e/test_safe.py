@@ -26,7 +26,8 @@ GAMES = "games/live.db"
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
     """Yield a cluster with day-long scan intervals, so that only an explicit request triggers a scan."""
-    with running(auto_sync_interval_seconds=3600, snapshot_seconds_min=3600, linger_seconds=2) as made:
+    quiet = {"auto_sync_interval_seconds": 3600, "snapshot_seconds_min": 3600}
+    with running(linger_seconds=2, flush_seconds=GENEROUS_SECONDS, **quiet) as made:
         yield made
 
 
@@ -53,7 +54,7 @@ def copied_games(fleet: LocalFleet, node: str) -> int:
 
 
 @pytest.mark.parametrize(
-    "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "1"]]
+    "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "2"]]
 )
 def test_the_result_covers_every_game_committed_before_the_request(fleet: LocalFleet, command: list[str]) -> None:
     (fleet.nodes["a"].root / "games").mkdir(exist_ok=True)

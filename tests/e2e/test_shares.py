@@ -100,7 +100,8 @@ def test_shares_become_one_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None
     stored = [sorted(node for node in HOLDERS if copies_below(fleet, node, each)) for each in (*own, equal)]
     assert sorted(stored[:2]) == [["c"], ["d"]]
     assert stored[2] == stored[0]
-    saves(fleet, "c", RUN, ("step-1", True))
+    for node in HOLDERS:
+        saves(fleet, node, RUN, ("step-1", True))
     where = fleet.ask("c", "where", name=name)
     assert (where["hosts"], where["durable"], where["size"]) == (2, True, 3 * len(equal) + 8)
     planned = {row["node"] for row in fleet.ask("c", "plan", name=name)["holders"]}

@@ -184,7 +184,12 @@ def test_a_command_exits_with_3_when_no_agent_is_running(tmp_path: Path, fleet: 
 def test_a_starting_agent_is_reported_as_starting_until_it_answers(fleet: LocalFleet) -> None:
     node = fleet.nodes["c"]
     fleet.kill("c")
+    certificate = node.folder / "identity/ca.pem"
+    aside = certificate.rename(node.folder / "ca.pem")
+    os.mkfifo(certificate)  # the start blocks on it; otherwise it could be over between two polls
     fleet._launch(node)
     fleet.until(lambda: starting_at(node.folder), "c says that it starts", GENEROUS_SECONDS)
+    with certificate.open("wb") as pipe:
+        pipe.write(aside.rename(certificate).read_bytes())
     fleet.until(lambda: fleet._answers("c"), "c answers", GENEROUS_SECONDS)
     fleet.until(lambda: not (node.folder / NAME).exists(), "c is no longer starting", GENEROUS_SECONDS)

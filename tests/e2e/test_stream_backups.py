@@ -129,7 +129,7 @@ def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_d
                 (node.folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file(allowed_external_storage=[live, over_ssh]))
             started(fleet)
             fleet.until(lambda: fleet.ask("x", "status")["external"][1]["done_for"], "it is done", GENEROUS_SECONDS)
-            assert has_part(store, url, state)
+            fleet.until(lambda: has_part(store, url, state), "the bucket has the save too", GENEROUS_SECONDS)
             fleet.spore("x", "unwatch", "run")
             fleet.spore("x", "rm", "watch/run", "--yes")
             fleet.until(lambda: has_key(store, url, ".removed"), "marked", GENEROUS_SECONDS)

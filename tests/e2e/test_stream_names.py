@@ -22,10 +22,11 @@ def test_a_watched_directory_is_one_artifact_in_every_command(tmp_path, monkeypa
         monkeypatch.setenv("SPORE_DIR", str(fleet.nodes["a"].folder))
         printed("watch", project)
         assert spore("wait", NAME, "--copies", "1", "--timeout", "4").exit_code == 1
+        fleet.until(lambda: fleet.ask("a", "watches")[0]["snapshot"], "the first snapshot", GENEROUS_SECONDS)
         assert [row["name"] for row in printed("risk")] == [NAME]
         status = printed("status")
         assert (status["artifacts"], status["at_risk"]["artifacts"], status["survival"]["lost_artifacts"]) == (1, 1, 1)
-        assert [row["name"] for row in fleet.ask("a", "safe", deadline_seconds=1)["lost"]] == [NAME]
+        assert [row["name"] for row in fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)["lost"]] == [NAME]
 
         fleet.start("b")
         (project / "late.txt").write_bytes(files.setdefault("late.txt", b"written just before the wait"))
@@ -92,5 +93,5 @@ def test_a_live_database_and_a_log_in_a_users_kind_are_listed_once_and_can_be_un
         fleet.until((fleet.nodes["b"].root / "out/large.db").exists, "b has the file", GENEROUS_SECONDS)
         printed("rm", names[0])
         fleet.until(lambda: not fleet.rows("b", "ls", glob=names[0]), "it is deleted", GENEROUS_SECONDS)
-        fleet.until(lambda: printed("undelete", "--list", names[0]), "it is in the trash", 20)
+        fleet.until(lambda: printed("undelete", "--list", names[0]), "it is in the trash", GENEROUS_SECONDS)
         assert printed("undelete", names[0])[0]["restored_as"] == names[0]

@@ -87,6 +87,7 @@ def test_a_directory_and_another_nodes_database_are_restored(fleet: LocalFleet, 
     assert printed(fleet, "b", "rm", "--yes", "[cg]*")["removed"] == 2
     root = fleet.nodes["a"].root
     fleet.until(lambda: not (root / "step-1").exists(), "the directory is deleted", GENEROUS_SECONDS)
+    fleet.until(lambda: not fleet.rows("c", "ls", glob="[cg]*"), "c hears of both deletions", GENEROUS_SECONDS)
     restored = printed(fleet, "c", "undelete", "[cg]*")
     assert sorted(row["restored_as"] for row in restored) == ["checkpoint/step-1", "game/a/g.db"]
     assert (got(fleet, "b", "checkpoint/step-1", tmp_path / "back") / "weights").read_bytes() == weights

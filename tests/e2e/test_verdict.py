@@ -46,6 +46,17 @@ def verdict(fleet, node, *options):
     return facts
 
 
+def refuses(fleet, node, deadline, has_reason):
+    """Check that a node is never safe, and wait for the expected reason: any step may miss a short deadline."""
+
+    def is_explained():
+        facts = verdict(fleet, node, "--deadline", deadline)
+        assert not facts["safe"]
+        return has_reason(facts)
+
+    fleet.until(is_explained, f"{node} gives the reason", GENEROUS_SECONDS)
+
+
 def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved():
     with running(**QUIET) as fleet:
         own = written(fleet, "a", PATH, content := os.urandom(200_000))
@@ -53,8 +64,7 @@ def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved()
         assert (facts["safe"], facts["confirmed"], facts["directories"]) == (True, 1, [str(fleet.nodes["a"].root)])
 
         with stopped(fleet, "b", "c"):
-            facts = verdict(fleet, "a", "--deadline", "2")
-        assert [row["name"] for row in facts["lost"]] == [NAME]
+            refuses(fleet, "a", "2", lambda facts: [row["name"] for row in facts["lost"]] == [NAME])
 
         own.unlink()
         for copy in copies_below(fleet, "c", content):
@@ -65,7 +75,7 @@ def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved()
 
 
 def test_a_file_that_the_manifest_knows_without_a_version_is_not_safe():
-    with running(**QUIET) as fleet:
+    with running(flush_seconds=GENEROUS_SECONDS, **QUIET) as fleet:
         written(fleet, "a", PATH, os.urandom(200_000))
         assert verdict(fleet, "a")["safe"]
         assert fleet.terminate("a") == 0
@@ -127,7 +137,7 @@ def test_a_replica_that_was_truncated_on_disk_is_not_mistaken_for_an_unfinished_
             os.utime(weights, ns=(before.st_atime_ns, before.st_mtime_ns))
         fleet.until(lambda: verdict(fleet, "b")["safe"], "b is safe", GENEROUS_SECONDS)
         weights.touch()  # now it looks like a save that is in progress
-        assert "is incomplete" in verdict(fleet, "b", "--deadline", "5")["why"]
+        refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
 @pytest.mark.root
@@ -176,7 +186,7 @@ def test_a_group_needs_a_copy_outside_it_and_every_member_is_checked():
 
 
 def test_a_fleet_of_two_is_safe_with_one_other_copy_and_says_so():
-    with running({"a": {}, "b": {}}) as fleet:
+    with running({"a": {}, "b": {}}, flush_seconds=GENEROUS_SECONDS) as fleet:
         written(fleet, "a", PATH, os.urandom(200_000))
         assert "one other copy is enough" in fleet.spore("a", "safe").stdout
         assert durable(fleet, "b", NAME)["copies"] == 2

@@ -71,8 +71,9 @@ def test_replicas_keep_the_mtime_of_their_originals_and_are_not_ingested_as_new_
     for path, seconds in saved.items():
         source = (fleet.folder if path == "put-1" else fleet.nodes["a"].root) / path
         source.parent.mkdir(exist_ok=True)
-        source.write_bytes(path.encode())
-        os.utime(source, (seconds, seconds))
+        (temp_file := fleet.folder / "dated").write_bytes(path.encode())
+        os.utime(temp_file, (seconds, seconds))
+        temp_file.rename(source)  # the agent may ingest a file as soon as it is closed
     fleet.spore("a", "put", str(fleet.folder / "put-1"), "--kind", "checkpoint")
     for path, seconds in saved.items():
         durable(fleet, "c", f"checkpoint/{path}")

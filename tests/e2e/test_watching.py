@@ -73,7 +73,7 @@ def project(top: Path) -> Path:
 def test_a_project_moves_to_another_machine_and_continues(tmp_path: Path) -> None:
     here, there = project(tmp_path / "outputs"), tmp_path / "there"
     with (
-        running({**HOSTS, "d": {"excluded": True}}, copy_max="1MB") as fleet,
+        running({**HOSTS, "d": {"excluded": True}}, copy_max="1MB", flush_seconds=GENEROUS_SECONDS) as fleet,
         closing(sqlite3.connect(here / "games.db")) as games,
     ):
         games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (7)")
@@ -186,7 +186,8 @@ def test_a_restore_falls_back_when_the_newest_parts_died_with_their_node(tmp_pat
         save_checkpoint(top, 2, LARGE)
         assert not fleet.ask("a", "snapshot", name="run", timeout_seconds=2)["durable"]
         fleet.until(lambda: fleet.ask("b", "watches")[0]["step"] == 2, "b knows the save", GENEROUS_SECONDS)
-        fleet.terminate("a")
+        fleet.terminate("a")  # at its deadline, so perhaps without a goodbye
+        fleet.until(lambda: fleet.ask("b", "status")["members"]["alive"] == 1, "b is alone", GENEROUS_SECONDS)
         warnings: list[str] = []
         result = restore(fleet.nodes["b"].folder, "run", tmp_path / "back", warn=warnings.append)
         assert (result.step, result.fell_back, len(warnings)) == (1, True, 1)
