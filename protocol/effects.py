@@ -15,10 +15,12 @@ from protocol.messages import Farewell, Message, Prints, TableRows, TableWanted
 from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, OfferItem, Place, Record
 from protocol.verdict import CopyReport
 
+INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
+
 
 @dataclass(frozen=True, slots=True)
 class Inline:
-    """Source of an accepted artifact: the bytes themselves, at most 64 KiB, stored in the WAL entry."""
+    """Source of an accepted artifact: the bytes themselves, at most `INLINE_BYTES_MAX`, stored in the WAL entry."""
 
     content: bytes
 

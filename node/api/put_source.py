@@ -15,6 +15,7 @@ from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
 from node.api import responses as r
+from node.directories.marks import BYTES, is_directory
 from node.ingest.wall_clock import save_time_meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
@@ -97,9 +98,10 @@ def notice(previous: Record) -> r.Replaced:
     recorded = text_in(previous.meta, SOURCE_FIELD)
     name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]
     origin = "came from a different source path" if recorded else "is not known to come from this path"
+    command, size = ("get", number_in(previous.meta, BYTES)) if is_directory(previous) else ("undelete", previous.size)
     message = (
         f"this put replaced version {version} of {name}, which {origin}; use --name (name= in Python) to keep both "
         f"under different names; to get the replaced version back, run "
-        f"`spore undelete {shlex.quote(name)} --version {version}` within 24 hours"
+        f"`spore {command} {shlex.quote(name)} --version {version}` within 24 hours"
     )
-    return {"digest": previous.digest.hex(), "size": previous.size, "origin": previous.origin, "message": message}
+    return {"digest": previous.digest.hex(), "size": size or 0, "origin": previous.origin, "message": message}

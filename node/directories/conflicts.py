@@ -7,19 +7,21 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 from node.directories import marks
 from node.runtime.context import AgentContext
 from node.streams.writer import StreamWriter, ask_all
 from protocol.composites import AFTER, EPOCH_RECORDS_MAX, NEEDS, RETIRED, position_of
+from protocol.effects import Report
 from protocol.errors import SporeError
 from protocol.names import called, folder_name, name_apart
-from protocol.replication.conflicts import are_kept
+from protocol.replication.conflicts import are_kept, describe_conflict_copy
 from protocol.replication.lineage import LINEAGE, lineage_of
 from protocol.replication.removals import standing
 from protocol.streams.pruning import delete_snapshot
 from protocol.streams.writer import MODE
-from protocol.values import STAND_IN, Record, number_in, text_in
+from protocol.values import CONFLICT_OF, STAND_IN, Record, number_in, text_in
 
 FETCH_SECONDS = 10.0  # for an index; a put must not wait until its holder is found to be down
 
@@ -104,6 +106,8 @@ class ConflictCopies:
         content = await asyncio.to_thread(context.blobstore.accept_bytes, encoded, MODE)
         await writer.commit(content, [each.digest for each in records[:-1]], meta)
         await writer.prune(lambda history: history, ended=True)
+        copy = replace(index, name=name, meta=((CONFLICT_OF, called(index.name)),))
+        context.report(Report("info", "set_apart", describe_conflict_copy(copy)))
 
     async def prune(self, copies: list[Record]) -> None:
         """Retire the copies of one name that this node's durable copy has superseded. Raises StreamError."""

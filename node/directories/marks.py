@@ -6,6 +6,7 @@ from protocol.composites import is_index
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, folder_name
 from protocol.shares.records import is_shared
+from protocol.streams.view import StreamView
 from protocol.values import MODIFIED, Record, text_in
 from storage.blobstore.access import UMASK
 
@@ -22,6 +23,11 @@ def is_directory(record: Record) -> bool:
     return (
         DIRECTORY_MARK in record.meta and is_index(record.name) and record.kind != WATCH_KIND and not is_shared(record)
     )
+
+
+def snapshots_of(view: StreamView, name: str) -> list[Record]:
+    """Return the snapshots of a directory artifact, newest first."""
+    return list(filter(is_directory, view.snapshots(name)))
 
 
 def original_of(record: Record) -> str:

@@ -25,13 +25,13 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, SporeError
 from protocol.names import called, folder_name, path_key
 from protocol.values import Place, Record
-from storage.archive.layout import Layout
+from storage.archive.layout import Layout, Listing
 from storage.archive.tree import WRITABLE, Tree, make_parents, read_tree, sync_tree
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import BLOCK_BYTES
 from storage.blobstore.private import NO_LINK
-from storage.blobstore.safe_paths import FILE_FLAGS, checked_parts, refuse_own, walk
+from storage.blobstore.safe_paths import FILE_FLAGS, checked_parts, refuse_own, rename_new_folder, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import InvalidPathError, NoSpaceError, storage_errors
 from storage.portable.headers import Entry as Member
@@ -143,7 +143,7 @@ class ReplicaTrees:
         """Compare a directory with its note. If the stats differ, as on a copied disk, the content decides."""
         with suppress(FileNotFoundError, NotADirectoryError, InvalidPathError):
             tree = read_tree(folder := self._located(note.path))
-            if tree.left_out or self._trees.places.at(note.path) is not self._trees.places.derived.get(note.path):
+            if tree.left_out or self._is_taken(note.path):
                 return None
             if tree.mark == note.mark:
                 return note, tree
@@ -152,6 +152,10 @@ class ReplicaTrees:
                 self._save(note := replace(note, mark=tree.mark, earlier_mark=0, is_whole=count == len(known)), hashes)
                 return note, tree
         return None
+
+    def _is_taken(self, path: str) -> bool:
+        """Whether an archive or a user's directory is recorded at a path."""
+        return self._trees.places.at(path) is not self._trees.places.derived.get(path)
 
     def _count_among(self, folder: Path, tree: Tree, known: set[bytes]) -> int | None:
         """Count a directory's files and symlinks, or return None if one of them has none of these hashes."""
@@ -185,6 +189,8 @@ class ReplicaTrees:
         """Replace the replica by a snapshot, or create it at the first free path, if there is one."""
         stream = called(index.name)
         with storage_errors(f"assemble {stream}"):
+            if stream in self.notes and self.notes[stream].path not in paths:  # the root has become shared
+                self.remove(stream, to_trash=False)
             old = self._ours(stream)
             path = old[0].path if old else next(filter(self._is_free, paths), None)
             if path is None:
@@ -198,8 +204,9 @@ class ReplicaTrees:
                 sync_tree(self._files, temp_folder, archive.layout.listing)
                 meta, mark = dict(marks.archive_meta(index)), read_tree(temp_folder).mark
                 note = Note(stream, path, index.name, index.origin, index.hlc, meta, archive.layout.listing.mode, mark)
-                with self._lock:
-                    self._publish(temp_folder, note, b"".join(hashes.values()), old[0] if old else None)
+                with self._trees.naming, self._lock:
+                    if not self._is_taken(path):
+                        self._publish(temp_folder, note, b"".join(hashes.values()), old[0] if old else None)
             finally:
                 self._trees.discard(temp_folder)
 
@@ -233,7 +240,7 @@ class ReplicaTrees:
         self._save(replace(note, earlier_mark=old.mark if old else NO_EARLIER), hashes)
         try:
             if old is None:
-                self._rename_new(temp_folder, target)
+                rename_new_folder(self._files, temp_folder, target)
             else:
                 self._exchange(temp_folder, target, old.mark)
         except OSError:
@@ -241,14 +248,6 @@ class ReplicaTrees:
             raise
         self._files.fsync_dir(target.parent)
         self._save(note, hashes)
-
-    def _rename_new(self, source: Path, target: Path) -> None:
-        try:
-            self._files.rename_new(source, target)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            self._files.rename(source, target)  # on NFS; at worst this replaces an empty directory
 
     def _exchange(self, temp_folder: Path, target: Path, mark: int) -> None:
         """Swap the directories. Raises OSError, with both where they were, if a user has changed the old one."""
@@ -277,8 +276,10 @@ class ReplicaTrees:
             if stream not in self.notes or (ours := self._ours(stream)) is None:
                 return
             path, temp_folder = self._located(ours[0].path), self._trees.temp_file()
-            if not (to_trash and ours[0].is_whole and self._trashed(*ours, path)):
-                self._detach(path, temp_folder, ours[1].mark)
+            archive = self._as_archive(*ours, path) if to_trash and ours[0].is_whole else None
+            with self._trees.naming:
+                if not (self._is_taken(ours[0].path) or (archive and self._trashed(*archive, path))):
+                    self._detach(path, temp_folder, ours[1].mark)
             self._files.fsync_dir(path.parent)
             with self._lock:
                 self._forget(stream)
@@ -293,12 +294,16 @@ class ReplicaTrees:
             self._files.rename(temp_folder, path)
             raise
 
-    def _trashed(self, note: Note, tree: Tree, path: Path) -> bool:
-        """Move a replica to the trash as an archive's directory, which `spore undelete` can restore."""
-        listing, listing_file = replace(tree.listing, mode=note.mode), self._trees.temp_file()
+    def _as_archive(self, note: Note, tree: Tree, path: Path) -> tuple[Record, Listing]:
+        """Hash a replica, and return the record and the listing of an archive with its content."""
+        listing = replace(tree.listing, mode=note.mode)
         hashed, meta = self._trees.hash(path, tree, Layout(listing)), tuple(sorted(note.meta.items()))
         content = hashed.digest, hashed.blake3, hashed.size, note.mode
-        record = Record(folder_name(note.stream), note.hlc, note.origin, *content, meta=meta)
+        return Record(folder_name(note.stream), note.hlc, note.origin, *content, meta=meta), listing
+
+    def _trashed(self, record: Record, listing: Listing, path: Path) -> bool:
+        """Move a replica to the trash as an archive's directory, which `spore undelete` can restore."""
+        listing_file = self._trees.temp_file()
         try:
             replace_file(listing_file, listing.encode(), 0o600)
             return self._blobstore.trash.move_in(Dropped(record, TrashReason.DELETED), path, listing_file)

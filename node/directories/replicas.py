@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import closing, suppress
 from functools import cached_property, partial
 from weakref import WeakValueDictionary
 
@@ -30,7 +30,7 @@ from protocol.names import (
 from protocol.replication.control_records import pin_name
 from protocol.replication.removals import standing
 from protocol.scope import is_guest
-from protocol.values import NO_DIGEST, Record
+from protocol.values import NO_DIGEST, Batch, Digest, Record
 
 REPLICATING_MS = 10_000  # for this long, a snapshot's remote copies take precedence over its plain directory
 ARRIVING_MS = 60_000  # an older snapshot is polled less often for its parts, and only by the sweeps for its copies
@@ -49,6 +49,7 @@ class DirectoryReplicas(Assembler):
         super().__init__(context)
         self._tidy, self._written = tidy, written
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._awaited: dict[Digest, set[str]] = {}  # the streams that lack a part; each sweep collects them again
 
     @cached_property
     def trees(self) -> ReplicaTrees:
@@ -61,17 +62,31 @@ class DirectoryReplicas(Assembler):
         return self._written
 
     def _known(self) -> Collection[str]:
+        self._awaited.clear()
         indexes = self._context.core.ctx.catalog.below(INDEX_KIND, EPOCH_RECORDS_MAX)
         return {called(index.name) for index in indexes if marks.is_directory(index)}
 
     def _concerns(self, record: Record) -> bool:
         return marks.is_directory(record) or called(record.name) in self._written
 
-    def _snapshots(self, stream: str) -> list[Record]:
-        return list(filter(marks.is_directory, self._context.core.streams.snapshots(stream)))
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        """Also follow parts that arrive long after their records, because of a pin, a `sync` or a repair."""
+        super().on_committed(batches := list(batches))
+        for holding in (each for batch in batches for each in batch.rows.holdings) if self._awaited else ():
+            if holding.node == self._context.node and holding.digest in self._awaited:
+                self._stale.update(self._awaited.pop(holding.digest))
+                self._wake.set()
+
+    def _await_part(self, index: Record) -> None:
+        """Refresh a stream when one of the parts that this snapshot lacks here arrives."""
+        core = self._context.core
+        records = reversed(core.streams.whole(index) or [index])
+        if lacking := next((record for record in records if not core.backlog.has_bytes(record.digest)), None):
+            self._awaited.setdefault(lacking.digest, set()).add(called(index.name))
 
     async def _refresh(self, stream: str) -> float:
-        context, core, snapshots = self._context, self._context.core, self._snapshots(stream)
+        context, core = self._context, self._context.core
+        snapshots = marks.snapshots_of(core.streams, stream)
         if not (snapshots or stream in self.trees.notes or stream in self._written):
             return 0.0
         age = age_ms(snapshots[0].hlc, context.now_ms()) if snapshots else ARRIVING_MS
@@ -91,7 +106,8 @@ class DirectoryReplicas(Assembler):
     async def _update(self, stream: str, repair: bool = False) -> bool:
         """Create, update or remove a replica. Return False if that has to be repeated."""
         async with self._locks.setdefault(stream, asyncio.Lock()):
-            core, snapshots, note = self._context.core, self._snapshots(stream), self.trees.notes.get(stream)
+            core, is_shared = self._context.core, self._context.store.shared
+            snapshots, note = marks.snapshots_of(core.streams, stream), self.trees.notes.get(stream)
             archive = next(iter(standing(core.ctx.versions(folder_name(stream)))), None)
             if note is not None and not (snapshots and snapshots[0].hlc >= note.hlc) and self._is_retired(note):
                 await self._in_thread(partial(self.trees.remove, stream, to_trash=True))
@@ -101,15 +117,17 @@ class DirectoryReplicas(Assembler):
                 await self._carry_pin(stream)
                 return await self._give_way(stream, archive)
             newest, held = snapshots[0], next(filter(self.held, snapshots[:SNAPSHOTS_TRIED]), None)
+            self._await_part(newest)
             is_wanted = core.policy.wants(newest)
             is_crowded = not (is_wanted or await self._in_thread(partial(self._context.blobstore.space.can_spare, 0)))
             # For a moment after they become durable, the origin's small parts are in neither the WAL nor a file.
             is_just_put = newest.origin == core.ctx.node and age_ms(newest.hlc, self._context.now_ms()) < ARRIVING_MS
             is_expected = is_wanted or is_just_put or core.policy.is_target(newest)
-            if is_crowded or core.ctx.excluded or (held is None and not is_expected):
+            is_surplus = core.ctx.excluded or (held is None and not is_expected)
+            if is_crowded or (is_surplus and not is_shared):  # another node of a shared root may have the packs
                 if core.streams.is_available(newest):  # otherwise the replica may be all that is left
                     await self._in_thread(partial(self.trees.remove, stream, to_trash=False))
-            elif held is not None and await self._is_due(held, repair):
+            elif held is not None and not is_surplus and await self._is_due(held, repair):
                 await self._assemble(held)
             return held == newest or not (is_just_put or self._is_holder([newest]))
 
@@ -144,19 +162,24 @@ class DirectoryReplicas(Assembler):
         )
         is_same = marks.CONVERTED_MARK in archive.meta and archive.origin == self._context.node
         if not (is_coming or is_same):
+            note, blobstore = self.trees.notes.get(stream), self._context.blobstore
+            is_of_root_peer = core.ctx.holds(archive.digest) and not core.ctx.places(archive.digest)
+            if note is not None and blobstore.store.shared and is_of_root_peer:
+                # It may be at the replica's path already. If it has no new file, it would be removed as the replica.
+                await self._in_thread(partial(blobstore.root_peers.index, archive, note.path))
             await self._in_thread(partial(self.trees.remove, stream, to_trash=False))
         return stream not in self.trees.notes or not is_coming
 
     async def _assemble(self, index: Record) -> None:
         from node.directories.archive import SnapshotArchive, SnapshotParts
 
-        parts = SnapshotParts(self._context, index)
         try:
-            await self._in_thread(
-                partial(self.trees.update, index, partial(SnapshotArchive, parts), self._paths(index))
-            )
-        finally:
-            parts.close()
+            with closing(SnapshotParts(self._context, index)) as parts:
+                opened = partial(SnapshotArchive, parts)
+                await self._in_thread(partial(self.trees.update, index, opened, self._paths(index)))
+        except SporeError:
+            if not self._context.core.streams.retirements.covers(index):  # its retirement causes another refresh
+                raise
 
     def _paths(self, index: Record) -> list[str]:
         """Return the paths that an archive would take, best first. Other nodes of a shared root see only `peers/`."""

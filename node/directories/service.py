@@ -81,7 +81,7 @@ class Directories:
         return self._locks.setdefault(name, asyncio.Lock())
 
     def snapshots(self, name: str) -> list[Record]:
-        return list(filter(marks.is_directory, self._context.core.streams.snapshots(name)))
+        return marks.snapshots_of(self._context.core.streams, name)
 
     def is_free(self, name: str) -> bool:
         """Whether a name has nothing but snapshots of a directory."""

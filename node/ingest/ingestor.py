@@ -32,7 +32,7 @@ from node.ingest.stability import FileIdentity, has_log
 from node.ingest.unprotected import WAITING
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
-from protocol.effects import Answer, PrivateCopy, Referenced, Report
+from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Reason, code_of
 from protocol.events import Event, Put, PutsAhead, RootKnown, Withdrawn
 from protocol.fleet import Fleet
@@ -40,7 +40,7 @@ from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
 from protocol.values import LINK_MARK, Digest, NodeId, Place, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
-from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import StatSignature, signature_of
 from storage.blobstore.small_files import accept_small_files

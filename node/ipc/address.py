@@ -19,7 +19,7 @@ SOCKET_NAME = "agent.sock"
 LAPTOP_MARK = "laptop"  # if this file is next to the socket, the node holds no replicas and only dials out
 ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes, including the final NUL
 LINE_BYTES_MAX = 64 << 10  # for a request or a header; a name has at most 1 KiB, a `status` row a few KiB
-INLINE_BYTES_MAX = 64 << 10  # content up to this size is passed in one piece, and stored inline in the WAL
+INLINE_BYTES_MAX = 64 << 10  # passed in one piece; it repeats the limit of protocol.effects, which the client lacks
 BLOCK_BYTES = 1 << 20  # larger content is sent in blocks; at this size their overhead is negligible
 CLUSTER_RISKS_MAX = 10_000  # rows of `risk --cluster`; nobody reads more
 

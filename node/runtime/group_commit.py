@@ -15,10 +15,9 @@ from contextlib import suppress
 
 from node.ingest.ingestor import TOGETHER_BYTES, TOGETHER_MAX, WORKERS
 from node.runtime.wal_index import PendingEntries
-from protocol.effects import Commit, Entry, Inline, Log, Report
+from protocol.effects import INLINE_BYTES_MAX, Commit, Entry, Inline, Log, Report
 from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Batch, Record
-from storage.blobstore.ingest import INLINE_BYTES_MAX
 from storage.manifest.manifest import Manifest
 from storage.wal.entries import encode_entry
 from storage.wal.log import Wal

@@ -15,7 +15,7 @@ from itertools import islice
 
 from protocol.composites import INHERITED_MARK
 from protocol.context import Context
-from protocol.effects import Answer
+from protocol.effects import INLINE_BYTES_MAX, Answer
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
@@ -43,7 +43,6 @@ RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
 ONLY_HOSTS = Reason(Code.NOT_ENOUGH_NODES, "only the hosts of its job have it; every other node is down or full")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
-LOGGED_BYTES_MAX = 64 << 10  # the blob store puts no larger content into the WAL; its entry only names a file
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
 
 
@@ -306,7 +305,7 @@ class ReplicationBacklog:
 
     def has_bytes(self, digest: Digest) -> bool:
         """Whether this node has a digest's content, in a file or in the WAL."""
-        small = (pending for pending in self.of(digest) if pending.record.size <= LOGGED_BYTES_MAX)
+        small = (pending for pending in self.of(digest) if pending.record.size <= INLINE_BYTES_MAX)
         logged = (pending.own and INHERITED_MARK not in pending.record.meta for pending in small)
         return any(logged) or bool(self.ctx.places(digest))
 

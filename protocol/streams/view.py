@@ -167,10 +167,14 @@ class StreamView:
 
     def is_recoverable(self, index: Record, from_backups: bool = True) -> bool:
         """Whether a snapshot could be assembled if every persistent node came back, or a backup may have it."""
-        records, fleet = self.whole(index), self.ctx.fleet
-        routings = (self.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
-        has_backups = from_backups and any(routing.allowed_external_storage for routing in routings)
+        records, has_backups = self.whole(index), from_backups and self.has_backups()
         return records is not None and (has_backups or all(map(self._may_return, records)))
+
+    def has_backups(self) -> bool:
+        """Whether any node has a backup target."""
+        fleet = self.ctx.fleet
+        routings = (self.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
+        return any(routing.allowed_external_storage for routing in routings)
 
     def _may_return(self, record: Record) -> bool:
         members, holders = self.members, [held.node for held in self.backlog.copies_of(record.digest)]

@@ -14,7 +14,7 @@ from typing import Any
 
 from protocol import effects as f
 from protocol.core import NodeCore
-from protocol.effects import Entry, Inline, PrivateCopy, Source
+from protocol.effects import INLINE_BYTES_MAX, Entry, Inline, PrivateCopy, Source
 from protocol.events import (
     Boot,
     DiskChanged,
@@ -44,7 +44,7 @@ from simulations.fakes.commits import SimCommitter
 from simulations.fakes.environment import Environment
 from simulations.fakes.snapshot_sync import SimTables
 from simulations.fakes.speculative import SimSpeculativeReceiver, SimSpeculativeUploader
-from simulations.fakes.watcher import INLINE_BYTES_MAX, SimWatcher
+from simulations.fakes.watcher import SimWatcher
 
 HEARTBEAT_MS = 8_000  # a process that stalls for longer loses its sessions
 SPACE_MS = 2_000  # the interval of disk checks

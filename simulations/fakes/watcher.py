@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
-from protocol.effects import Inline, PrivateCopy, Referenced, Source
+from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.events import Put, RootKnown, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of
@@ -21,7 +21,6 @@ from simulations.engine.rng import between
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
-INLINE_BYTES_MAX = 64 << 10  # content up to this size is stored in the WAL
 ACCEPT_BYTES_PER_MS = 500_000  # reading, hashing and copying
 NOTICE_MS = (20, 1_500)  # the delay of inotify or of polling
 RESCAN_FIRST_MS = 1_000

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from random import Random
 
+from protocol.effects import INLINE_BYTES_MAX
 from protocol.gossip.capabilities import PATIENCE_MS
 from protocol.names import called, is_folder, is_folder_path
 from protocol.values import Digest, State
 from simulations.engine.disks import folder_digest
 from simulations.fakes.node import SimNode
-from simulations.fakes.watcher import FLEET_MS, FOLDERS, INLINE_BYTES_MAX, LAST_FILE
+from simulations.fakes.watcher import FLEET_MS, FOLDERS, LAST_FILE
 from simulations.workloads.clients import Clients
 
 FILES = ("model", "optimizer", LAST_FILE)

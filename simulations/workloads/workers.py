@@ -9,6 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from random import Random
 
+from protocol.effects import INLINE_BYTES_MAX
 from protocol.events import Put
 from protocol.fleet import MIB, Kind
 from protocol.values import NodeId
@@ -16,7 +17,6 @@ from simulations.checks.oracle import Request
 from simulations.engine.rng import between
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
-from simulations.fakes.watcher import INLINE_BYTES_MAX
 from simulations.workloads.options import Options
 
 FIRST_MS = 2_000  # by then the nodes have connected

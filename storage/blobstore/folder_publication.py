@@ -12,9 +12,8 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from threading import Lock
 from typing import NamedTuple
 
 from protocol.clock import modified_ns
@@ -32,7 +31,14 @@ from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import checked_parts, discard_temp_file, entry_status, refuse_own, walk
+from storage.blobstore.safe_paths import (
+    checked_parts,
+    discard_temp_file,
+    entry_status,
+    refuse_own,
+    rename_new_folder,
+    walk,
+)
 from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
@@ -107,7 +113,6 @@ class FolderPublisher:
     lookups: BlobStoreLookups
     open_blob: OpenBlob
     private: PrivateFiles
-    _naming: Lock = field(default_factory=Lock)
 
     def publish(self, item: Publication) -> Outcome:
         """Publish one directory. A failure is returned in the outcome, not raised."""
@@ -130,7 +135,7 @@ class FolderPublisher:
         """Publish at the first available path. Return None if the archive must be extracted first."""
         record = item.record
         links = ReplicaLinks(self.trees.store, self.trees.files)
-        with self._naming:
+        with self.trees.naming:
             for relpath in (path for path in (item.path, item.beside) if path is not None):
                 if links.is_deleted(relpath, record.digest):
                     continue
@@ -242,7 +247,7 @@ class FolderPublisher:
         Claims(self.trees.store, files).note(relpath, record.size, temp_file.tree.mtime_ns, record.digest)
         self.trees.places.remember(place)  # before the rename, so that a scan never ingests the replica
         try:
-            self._rename_new(temp_file.path, target)
+            rename_new_folder(files, temp_file.path, target)
             files.fsync_dir(target.parent)
             files.fsync_dir(self.trees.folder)
         except OSError:
@@ -250,16 +255,6 @@ class FolderPublisher:
             raise
         self.trees.seen(place, temp_file.tree, temp_file.layout)
         return place
-
-    def _rename_new(self, temp_file: Path, target: Path) -> None:
-        try:
-            self.trees.files.rename_new(temp_file, target)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            if entry_status(self.trees.files, target) is not None:
-                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
-            self.trees.files.rename(temp_file, target)  # on NFS; at worst this replaces an empty directory
 
     def _take(self, temp_file: _TempFile, relpath: str, record: Record, older: Place | None) -> _Named:
         """Publish at a path, moving `older` aside. Raises FileExistsError after a race or without atomic swap."""

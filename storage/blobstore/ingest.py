@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from protocol.chunks import Hasher
-from protocol.effects import Inline, PrivateCopy, Referenced, Source
+from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.names import is_held, is_rescued
 from protocol.values import Digest, Place
 from storage.archive.tree import MODE_MASK
@@ -49,8 +49,6 @@ from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
 from storage.errors import FileChangingError, NoSpaceError, storage_errors
 from storage.files import FileLayer, opened
-
-INLINE_BYTES_MAX = 64 << 10  # above this, a separate file is cheaper than copying the entry in WAL compaction
 
 
 @dataclass(frozen=True, slots=True)

@@ -172,6 +172,18 @@ def entry_status(files: FileLayer, path: Path) -> os.stat_result | None:
         return None
 
 
+def rename_new_folder(files: FileLayer, source: Path, target: Path) -> None:
+    """Move a directory to an unused path. Raises FileExistsError, also where the rename cannot check that."""
+    try:
+        files.rename_new(source, target)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        if entry_status(files, target) is not None:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
+        files.rename(source, target)  # on NFS; at worst this replaces an empty directory
+
+
 def ensure_folder(files: FileLayer, path: Path, mode: int = 0o700) -> None:
     """Durably create one directory, unless it exists."""
     with suppress(FileExistsError):

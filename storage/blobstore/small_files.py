@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from protocol.chunks import Hasher
-from protocol.effects import Inline
+from protocol.effects import INLINE_BYTES_MAX, Inline
 from storage.archive.tree import MODE_MASK
 from storage.blobstore.access import umask_meta_in
 from storage.blobstore.file_io import finish
-from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.locations import Places
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import (

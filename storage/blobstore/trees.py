@@ -61,6 +61,7 @@ class Trees:
         self.places = places
         self.withdraw: Callable[[Place, str], None] = lambda place, why: None
         self.recognised: Callable[[Place, Place], None] = lambda place, now: None
+        self.naming = threading.Lock()  # held while a published or assembled directory takes or leaves its path
         self._lock = threading.Lock()
         self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))  # concurrent requests share one scan
         self._opened: OrderedDict[str, _Opened] = OrderedDict()

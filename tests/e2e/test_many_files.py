@@ -17,10 +17,12 @@ from blake3 import blake3
 
 import spore
 from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandError
 from storage.portable.scan import MANY_FILES
 from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, lines, running, started
 from tests.support.folders import read_folder, write_folder
+from tests.support.guests import enrol, scope_of
 
 pytestmark = pytest.mark.processes
 PATH = "checkpoints/set"  # watched, so a replica that the scanner did not recognize would be ingested
@@ -43,9 +45,26 @@ def versions(fleet: LocalFleet, node: str, name: str = NAME) -> list[str]:
     return [row["digest"] for row in fleet.ask(node, "versions", name=name)]
 
 
-def shows(fleet: LocalFleet, nodes: str, source: Path) -> None:
+def knows(fleet: LocalFleet, node: str, digest: str, name: str = NAME) -> None:
+    """Wait until a node has the records and the holdings of the newest version."""
+
+    def is_known() -> bool:
+        facts = fleet.where(node, name)
+        return bool(facts and facts["digest"] == digest and facts["durable"])
+
+    fleet.until(is_known, f"{node} knows the newest version", GENEROUS_SECONDS)
+
+
+def wait_for_trash(fleet: LocalFleet, node: str) -> None:
+    def has_it() -> bool:
+        return any(node in row["nodes"] for row in fleet.rows(node, "trash", pattern=NAME)[:-1])
+
+    fleet.until(has_it, f"the trash of {node} has it", GENEROUS_SECONDS)
+
+
+def shows(fleet: LocalFleet, nodes: str, source: Path, path: str = PATH) -> None:
     for node in nodes:
-        command = ["diff", "-rq", source, fleet.nodes[node].root / PATH]
+        command = ["diff", "-rq", source, fleet.nodes[node].root / path]
 
         def is_same(command=command) -> bool:
             return not subprocess.run(command, capture_output=True, check=False).returncode
@@ -86,6 +105,7 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         (source / "1/1.txt").unlink()
         second = spore.put(source, kind="checkpoint", name=PATH, wait=2, directory=fleet.nodes["a"].folder)
         assert 0 < sum(path.stat().st_size for path in parts() - before) < 200_000
+        knows(fleet, "d", second.digest)
         assert archive_of(fleet, "d", NAME, "--version", first["digest"]) == first_hash
         (source / "new").write_bytes(b"third")
         third = put(fleet, "a", source)
@@ -98,6 +118,7 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         assert [(row["name"], row["folder"], row.get("stream")) for row in fleet.rows("b", "ls")] == [
             (NAME, True, True)
         ]
+        knows(fleet, "d", third["digest"])
         fleet.kill("a")
 
         fleet.spore("d", "get", "--newest", "checkpoint/checkpoints/*/", "-o", str(tmp_path / "back"))
@@ -106,11 +127,13 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         assert len(fleet.rows("d", "contents", name=f"{NAME}/")) == len(FILES) + 1
         fleet.spore("b", "rm", NAME)
         fleet.until(lambda: not any((fleet.nodes[n].root / PATH).exists() for n in "bc"), "deleted", GENEROUS_SECONDS)
-        assert not fleet.rows("c", "ls")
+        fleet.until(lambda: not fleet.rows("c", "ls"), "c lists nothing", GENEROUS_SECONDS)
+        wait_for_trash(fleet, "c")
         fleet.spore("c", "undelete", NAME)
         assert archive_of(fleet, "c", NAME) == hash_of(source)
 
         fleet.ask("c", "rm", name=NAME)
+        wait_for_trash(fleet, "c")
         (source / "new").write_bytes(b"fourth")
         fourth = saved(fleet, "c", source, wait=1)
         assert [row["restored_as"].partition("-")[0] for row in fleet.rows("c", "undelete", pattern=NAME)[:-1]] == [
@@ -125,7 +148,8 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
     with running() as fleet:
         put(fleet, "a", ours)
         assert "spore get" in put(fleet, "b", theirs)["replaced"]["message"]
-        durable(fleet, "b", f"{NAME}~a")
+        knows(fleet, "c", durable(fleet, "b", f"{NAME}~a")["digest"], f"{NAME}~a")
+        assert fleet.ask("b", "status")["set_apart"] == {"artifacts": 1, "bytes": Archive(ours).size}
         assert [row["name"] for row in fleet.ask("b", "where", name=NAME)["set_apart"]] == [f"{NAME}~a"]
         assert archive_of(fleet, "c", f"{NAME}~a") == hash_of(ours)
         shows(fleet, "abc", theirs)
@@ -145,21 +169,52 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         fleet.ask("c", "pin", name=NAME, node="c", pinned=True)
         (ours / "outside").symlink_to(theirs / "b")  # only an archive stores a link's target
         archive = put(fleet, "a", ours)
+        assert f"spore get {NAME} --version" in archive["replaced"]["message"]
         assert fleet.ask("a", "where", name=NAME)["blake3"] == hash_of(ours)
         shows(fleet, "abc", ours)
-        durable(fleet, "b", f"{NAME}~b")
+        newest = versions(fleet, "b")[1]  # b also has an earlier conflict copy, from before its last put
+        knows(fleet, "c", newest, f"{NAME}~b")
         assert archive_of(fleet, "c", f"{NAME}~b") == hash_of(theirs)
         assert [row["digest"] for row in fleet.rows("c", "ls", glob=NAME)] == [archive["digest"]]
         fleet.until(lambda: fleet.ask("c", "plan", name=NAME)["pinned"] == ["c"], "it is pinned", GENEROUS_SECONDS)
         assert not list(fleet.nodes["c"].root.glob("peers/**/set*"))
 
         fleet.spore("b", "put", str(theirs), "--name", "other", "--wait", "2")
-        fleet.until((fleet.nodes["c"].root / "other").exists, "c has the plain directory", GENEROUS_SECONDS)
+        shows(fleet, "abc", theirs, "other")
         shutil.rmtree(fleet.nodes["c"].root / "other/3")
         assert not fleet.ask("c", "here", name="file/other")["set_aside"]
         fleet.spore("c", "broadcast", "file/other")
         assert fleet.ask("c", "where", name="file/other")["blake3"] == hash_of(theirs)
-        assert all(read_folder(fleet.nodes[node].root / "other") == read_folder(theirs) for node in "ac")
+        shows(fleet, "ac", theirs, "other")
+        no_faults(fleet)
+
+
+def test_a_guest_reads_a_snapshot_and_a_root_that_becomes_shared_gets_archives(tmp_path: Path) -> None:
+    source = write_folder(tmp_path / "set", FILES)
+    with running(min_copies=1) as fleet:
+        first = saved(fleet, "a", source, wait=1)
+        enrol(fleet, "g", scope_of(read=[NAME]))
+        fleet.start("g")
+        knows(fleet, "g", first)
+        assert archive_of(fleet, "g", NAME) == hash_of(source)
+        with pytest.raises(CommandError, match="g is a guest"):
+            fleet.ask("g", "here", name=NAME)
+        assert (versions(fleet, "g"), fleet.ask("g", "risk")) == ([first], [])
+        fleet.kill("g")
+        for node in "bc":
+            fleet.ask("a", "pin", name=NAME, node=node, pinned=True)
+        shows(fleet, "bc", source)
+
+        enrol(fleet, "d", None)
+        fleet.nodes["d"].root.symlink_to(fleet.nodes["c"].root)
+        started(fleet, "d")
+        (source / "0/0.txt").unlink()  # so that each file of the archive is also in the replica's note
+        knows(fleet, "d", saved(fleet, "a", source, wait=1))
+        assert fleet.ask("a", "where", name=NAME)["blake3"] == hash_of(source)
+        fleet.ask("a", "pin", name=f"{NAME}/", node="c", pinned=True)
+        notes = fleet.nodes["c"].root / ".spore/directories"
+        fleet.until(lambda: not any(notes.iterdir()), "the replica has given way", GENEROUS_SECONDS)
+        shows(fleet, "c", source)
         no_faults(fleet)
 
 

@@ -50,6 +50,22 @@ DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "removes an archive that has just taken an assembled directory's path",
+        _TREES,
+        "if not (self._is_taken(ours[0].path) or (",
+        "if not (False or (",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
+        "replaces an archive that has just taken an assembled directory's path",
+        _TREES,
+        "if not self._is_taken(path):",
+        "if path:",
+        _TESTS,
+    ),
+    Mutant(
+        LOSING,
         "keeps no conflict copy of another writer's snapshot of a directory",
         "node/directories/service.py",
         "if head is not None and self._conflicts.is_foreign(head):",

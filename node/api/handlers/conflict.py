@@ -14,18 +14,19 @@ from node.api.live_reader import Segments
 from node.api.lookup import ask_core, newest_file
 from node.api.put_source import Meta
 from node.api.responses import version_of
-from node.api.snapshots import described
+from node.api.snapshots import described, stream_names
+from node.directories.marks import original_of
 from node.ingest.stability import has_log, probe_file
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.live import marks
 from protocol import effects as f
 from protocol import events as e
+from protocol.effects import INLINE_BYTES_MAX
 from protocol.errors import Code, reason_of
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
 from protocol.replication.control_records import pin_name
 from protocol.values import CONFLICT_OF, Place, Record
-from storage.blobstore.ingest import INLINE_BYTES_MAX
 from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, signature_of
 from storage.errors import StoreError
@@ -44,6 +45,10 @@ class ConflictHandler:
     async def conflict_status(self) -> JsonObject:
         """Return the totals of conflict copies in the cluster and this node's outdated paths, for `status`."""
         count, size_bytes = await self.agent.manifest.queries.siblings()
+        names = await stream_names(self.agent, "*~*")
+        newest = (index for name in names for index in self.agent.directories.snapshots(name)[:1])
+        sizes = [described(self.agent, index)["size"] for index in newest if original_of(index)]
+        count, size_bytes = count + len(sizes), size_bytes + sum(sizes)
         behind = await self._behind()
         return {
             "set_apart": {"artifacts": count, "bytes": size_bytes},
@@ -77,7 +82,7 @@ class ConflictHandler:
 
     async def here(self, name: str) -> r.Here:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
-        name = await self.directories.as_archive(name)
+        name = name if self.agent.core.ctx.excluded else await self.directories.as_archive(name)
         record = newest_file(self.agent, name)
         if marks.is_paged(record):
             return await self._follow_stream(name, record)

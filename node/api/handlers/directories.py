@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote_to_bytes
@@ -15,26 +14,25 @@ from node.api import responses as r
 from node.api.directory_reader import DirectoryCopy
 from node.api.handlers.put import PutHandler, apply_back_pressure
 from node.api.handlers.shares import needs_one_piece
-from node.api.lookup import TYPED_CHARACTERS, deadline_ms, newest_of
-from node.api.put_source import replaces_other_source, source_meta
+from node.api.lookup import deadline_ms, newest_of
+from node.api.put_source import notice, replaces_other_source, source_meta
 from node.api.snapshots import described
 from node.api.waiting import wait_for_version
 from node.directories import marks
 from node.directories.service import Request
-from node.ipc.errors import ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol.composites import INHERITED_MARK, Position, index_name
 from protocol.errors import Code, SporeError, code_of, reason_of
 from protocol.fleet import WATCH_KIND, Kind
 from protocol.gossip.capabilities import STREAMS
-from protocol.names import InvalidNameError, called, check_name, folder_name, name_of
+from protocol.names import InvalidNameError, check_name, folder_name, name_of
 from protocol.replication.series import series_of
-from protocol.values import Record
 from storage.blobstore.access import real_root
 from storage.errors import FileChangingError
 from storage.portable.sources import changed_error
 
-NAME_BYTES_MAX = 300  # the metadata of a conflict copy includes the name
+SNAPSHOT_NAME_BYTES_MAX = 300  # the metadata of a conflict copy includes the name
 
 
 @dataclass(frozen=True)
@@ -75,7 +73,7 @@ class DirectoryHandler:
             raise ApiError(f"{path} cannot be read ({error.strerror})", code=code_of(error)) from error
         if index is None:
             return {}
-        replaced = _notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
+        replaced = notice(previous) if previous and replaces_other_source(previous, index.digest, path) else None
         try:
             if wait_copies:
                 await wait_for_version(agent, index, wait_copies, domains, deadline_ms(agent, timeout_seconds))
@@ -97,24 +95,33 @@ class DirectoryHandler:
             check_name(index_name(name, Position("0" * 16, 0)))
         except InvalidNameError:
             return ""
-        if len(name.encode()) > NAME_BYTES_MAX:
+        if len(name.encode()) > SNAPSHOT_NAME_BYTES_MAX:
             return ""
         is_series = bool(kind.newest_kept) and series_of(folder_name(name)) is not None
         is_deleted_by_rule = is_series or kind.expire_after_seconds is not None or kind.delete == "propagate"
         is_pinned_archive = core.streams.is_declared(folder_name(name)) and not agent.directories.snapshots(name)
         if is_deleted_by_rule or kind.name == WATCH_KIND or needs_one_piece(kind, is_pinned_archive):
             return ""
-        routings = (core.ctx.routing, fleet.routing, *map(fleet.routing_for, fleet.hosts))
-        has_backups = any(routing.allowed_external_storage for routing in routings)  # programs read `NAME.tar` there
-        has_shared_root = agent.store.shared or any(host.nfs_group for host in fleet.hosts.values())
-        if has_backups or has_shared_root or core.ctx.scope is not None or core.capabilities.lacking(STREAMS):
+        if core.streams.has_backups():  # programs read `NAME.tar` there
+            return ""
+        if self._has_shared_root() or core.ctx.scope is not None or core.capabilities.lacking(STREAMS):
             return ""
         return name if agent.directories.is_free(name) and copies <= fleet.min_copies(kind, agent.node) else ""
+
+    def _has_shared_root(self) -> bool:
+        """Whether any two nodes share a root, whether or not the hosts file says so."""
+        agent, members = self.agent, self.agent.core.members
+        stores = [members.own.store, *(member.store for member in members.alive.values())]
+        is_declared = any(host.nfs_group for host in agent.fleet.hosts.values())
+        return agent.store.shared or is_declared or len(set(stores)) < len(stores)
 
     async def as_archive(self, name: str) -> str:
         """Store a name's newest version as an archive if it is a directory's snapshot. Return its record name."""
         if not marks.is_directory(index := newest_of(self.agent, name)) or marks.original_of(index):
             return name
+        if self.agent.core.ctx.scope is not None:  # no member would accept the archive, which keeps its origin
+            why = f"{self.agent.node} is a guest and cannot store the snapshots of {name} as an archive"
+            raise ApiError(f"{why}; use `spore get -o PATH`", EXIT_USAGE, code=Code.PERMISSION_DENIED)
         copy = await DirectoryCopy.open(self.agent, index)
         try:
             request = PutRequest(
@@ -132,14 +139,3 @@ class DirectoryHandler:
         finally:
             copy.close()
         return request.name
-
-
-def _notice(previous: Record) -> r.Replaced:
-    name, version = called(previous.name), previous.digest.hex()[:TYPED_CHARACTERS]
-    message = (
-        f"this put replaced version {version} of {name}, which came from a different source path; use --name (name= in "
-        f"Python) to keep both under different names; to get the replaced version back, run "
-        f"`spore get {shlex.quote(name)} --version {version}` within 24 hours"
-    )
-    size = dict(previous.meta).get(marks.BYTES, 0)
-    return {"digest": previous.digest.hex(), "size": int(size), "origin": previous.origin, "message": message}

@@ -37,13 +37,14 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.chunks import digest_of
 from protocol.clock import HLC_MAX
+from protocol.effects import INLINE_BYTES_MAX
 from protocol.errors import Code, reason_of
 from protocol.fleet import FILE_KIND, Kind
-from protocol.names import folder_name, name_of
+from protocol.names import called, folder_name, name_of
 from protocol.replication.exposure import is_too_much
 from protocol.values import COPIES_ASKED, MODIFIED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record, number_in
 from protocol.wire.fields import META_BYTES_MAX, WireError, as_int, as_meta, as_name, as_node
-from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.ingest import Accepted
 from storage.blobstore.spooling import Followed, Stream
 from storage.blobstore.trash import TrashReason
 from storage.errors import StoreError
@@ -142,13 +143,16 @@ class PutHandler:
         """If a put overwrites a version from another source path, copy the old one to the trash and return a
         warning.
         """
-        previous = self.agent.core.ctx.current(name)
+        snapshots = self.agent.directories.snapshots(called(name))[:1] if request.folder else []
+        current = filter(None, [self.agent.core.ctx.current(name), *snapshots])
+        previous = max(current, key=lambda record: record.order, default=None)
         if previous is None or not replaces_other_source(previous, digest, source):
             return None
         root = await asyncio.to_thread(os.path.realpath, self.agent.store.root)
         if came_from_watched_file(previous, source, Path(root, request.name)):
             return None
-        await trash_logged(self.agent, [previous], TrashReason.SUPERSEDED)
+        if previous not in snapshots:  # a snapshot stays among the versions for a day
+            await trash_logged(self.agent, [previous], TrashReason.SUPERSEDED)
         return notice(previous)
 
     def _with_notice(self, problem: ApiError, name: str, digest: Digest, replaced: r.Replaced | None) -> ApiError:

@@ -18,12 +18,13 @@ from node.directories import source
 from node.directories.archive import SnapshotArchive
 from node.directories.replica_trees import ReplicaTrees, assembled_paths
 from node.directories.source import NeedsArchive, Update, require_unchanged, scan
+from node.ipc import address
 from node.watch.access import Access
 from node.watch.parts import Parts
 from protocol.composites import Position, index_name
-from protocol.effects import Inline
+from protocol.effects import INLINE_BYTES_MAX, Inline
 from protocol.errors import SporeError
-from protocol.values import NO_DIGEST, Record
+from protocol.values import NO_DIGEST, Place, Record
 from storage.blobstore.blobs import whole
 from storage.errors import FileChangingError
 from storage.portable.scan import outline
@@ -78,9 +79,9 @@ class Fleet:
     def read_into(self, part, view, offset):
         view[:] = self.blobs[part.digest][offset : offset + len(view)]
 
-    def assemble(self) -> None:
+    def assemble(self, paths=("set/", "peers/file/set/")) -> None:
         index = Record(index_name(STREAM, Position("0" * 16, self.hlc)), self.hlc, "a", NO_DIGEST, NO_DIGEST, 0)
-        self.trees.update(index, lambda: SnapshotArchive(self), ["set/", "peers/file/set/"])
+        self.trees.update(index, lambda: SnapshotArchive(self), paths)
 
     def require_same_archive(self) -> None:
         expected = b"".join(Archive(self.source).blocks())
@@ -277,7 +278,7 @@ def test_a_replica_whose_agent_was_killed_before_the_rename_is_assembled_again(f
         raise SystemExit
 
     fleet.snapshot()
-    monkeypatch.setattr(ReplicaTrees, "_rename_new", killed)
+    monkeypatch.setattr(type(fleet.bench.files), "rename_new", killed)
     with pytest.raises(SystemExit):
         fleet.assemble()
     restarted = ReplicaTrees(fleet.bench.blobstore, bool)
@@ -295,3 +296,40 @@ def test_a_file_that_a_user_adds_while_the_replica_is_removed_stays(fleet, monke
     with pytest.raises(SporeError):
         fleet.trees.remove(STREAM, to_trash=False)
     assert read_folder(fleet.replica) == FILES | {"mine": b"late"}
+
+
+@pytest.mark.parametrize("step", ["_fill", "_as_archive"])
+def test_a_path_that_an_archive_has_just_taken_is_neither_replaced_nor_trashed(fleet, monkeypatch, step):
+    fleet.snapshot()
+    fleet.assemble()
+    (fleet.source / "new").write_bytes(b"new")
+    fleet.snapshot()
+    work, published = getattr(ReplicaTrees, step), Place("set/", b"d" * 32, 0, 1, 1, 1, published=True)
+    remember = fleet.bench.blobstore.trees.places.remember
+    monkeypatch.setattr(ReplicaTrees, step, lambda *given: (work(*given), remember(published))[0])
+    fleet.assemble() if step == "_fill" else fleet.trees.remove(STREAM, to_trash=True)
+    assert read_folder(fleet.replica) == FILES
+
+
+def test_a_replica_leaves_a_path_that_other_nodes_of_a_shared_root_would_ingest(fleet):
+    fleet.snapshot()
+    fleet.assemble()
+    fleet.snapshot()
+    fleet.assemble(["peers/file/set/"])
+    assert (fleet.replica.exists(), read_folder(fleet.bench.root / "peers/file/set")) == (False, FILES)
+
+
+def test_on_nfs_a_directory_that_a_user_creates_meanwhile_is_not_replaced(fleet, monkeypatch):
+    def unsupported(_files, _source, target):
+        target.mkdir()
+        raise OSError(errno.EINVAL, "unsupported")
+
+    fleet.snapshot()
+    monkeypatch.setattr(type(fleet.bench.files), "rename_new", unsupported)
+    with pytest.raises(SporeError):
+        fleet.assemble()
+    assert (list(fleet.replica.iterdir()), fleet.trees.notes) == ([], {})
+
+
+def test_the_client_sends_in_one_piece_what_the_wal_stores():
+    assert address.INLINE_BYTES_MAX == INLINE_BYTES_MAX
