@@ -20,7 +20,7 @@ from node.api.snapshots import (
     stream_names,
     visible_artifacts,
 )
-from node.directories.marks import is_directory, original_of
+from node.directories.marks import is_directory, original_of, written_on
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
 from protocol import effects as f
@@ -137,7 +137,7 @@ async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
     newest = filter(None, (newest_record(agent, stream) for stream in streams))
     found += [index for index in newest if is_directory(index) and original_of(index) == called(name)]
     return [
-        {"name": artifact_name(each.name), "size": described(agent, each)["size"], "origin": each.origin}
+        {"name": artifact_name(each.name), "size": described(agent, each)["size"], "origin": written_on(each)}
         for each in found
     ]
 

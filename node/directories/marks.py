@@ -35,6 +35,11 @@ def original_of(record: Record) -> str:
     return text_in(record.meta, COPY_OF) if is_directory(record) else record.conflict_of
 
 
+def written_on(record: Record) -> str:
+    """Return the node that wrote a version. The origin of a snapshot's conflict copy is the node that replaced it."""
+    return (is_directory(record) and text_in(record.meta, COPIED_FROM).partition(" ")[0]) or record.origin
+
+
 def archive_name(index: Record) -> str:
     return folder_name(called(index.name))
 

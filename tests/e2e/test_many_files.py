@@ -150,7 +150,9 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         assert "spore get" in put(fleet, "b", theirs)["replaced"]["message"]
         knows(fleet, "c", durable(fleet, "b", f"{NAME}~a")["digest"], f"{NAME}~a")
         assert fleet.ask("b", "status")["set_apart"] == {"artifacts": 1, "bytes": Archive(ours).size}
-        assert [row["name"] for row in fleet.ask("b", "where", name=NAME)["set_apart"]] == [f"{NAME}~a"]
+        assert fleet.ask("b", "where", name=NAME)["set_apart"] == [
+            {"name": f"{NAME}~a", "size": Archive(ours).size, "origin": "a"}
+        ]
         assert archive_of(fleet, "c", f"{NAME}~a") == hash_of(ours)
         shows(fleet, "abc", theirs)
 

@@ -24,7 +24,7 @@ from node.api.snapshots import (
     stream_names,
     visible_artifacts,
 )
-from node.directories.marks import original_of
+from node.directories.marks import original_of, written_on
 from protocol.clock import modified_ns
 from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
@@ -84,7 +84,7 @@ class ListingHandler:
             "blake3": "" if is_stream else record.blake3.hex(),
             "version": record.hlc,
             "versions": len(live_versions(agent, name)) + len(view.snapshots(name)),
-            "origin": record.origin,
+            "origin": written_on(record),
             "copies": min(len(stores_of(holdings)) for holdings in parts),
             "durable": self._is_durable(record) and self._is_durable(newest),
             "logged": record.key in agent.pending,
@@ -114,7 +114,7 @@ class ListingHandler:
         return {
             **described(self.agent, record),
             **save_facts(self.agent, record),
-            "origin": record.origin,
+            "origin": written_on(record),
             "modified_at": modified_ns(record) / 1e9,
             "copies": copies_of(self.agent, record),
         }
@@ -127,7 +127,7 @@ class ListingHandler:
             "name": artifact_name(record.name),
             "digest": record.digest.hex(),
             "size": described(self.agent, record)["size"],
-            "origin": record.origin,
+            "origin": written_on(record),
             "modified_at": modified_ns(record) / 1e9,
             "copies": listed.copies if record is listed.record else copies_of(self.agent, record),
             "kind": record.kind,
