@@ -56,6 +56,7 @@ EXIT_UNSAFE = 1
 DISK_SECONDS = 2.0  # between checks whether the manifest has been unreadable for too long
 TOGETHER_SECONDS = 1.0  # signals this close count as one: a parent may forward a process group's signal
 END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # the forced exit precedes the deadline by this much
+TELL_SECONDS = END_SECONDS_MIN / 2  # the forced exit waits this long for the log of the unsafe artifacts to end
 CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
 RECONNECT_SECONDS = 3.0  # between a restart and its final flush, which gives up at once if no peer is connected
 RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
@@ -204,6 +205,7 @@ class _Process:
         self.stopping = asyncio.Event()
         self.last = FinalFlush(agent)
         self.told = False  # whether the unsafe artifacts have been logged
+        self.telling = threading.RLock()  # held while they are logged, and from the forced exit on
         self.budget_seconds = 0.0
         self.over_at = 0.0  # the monotonic end of the grace period; 0 until shutdown begins
         self.signalled_at: float | None = None  # the monotonic time of the first SIGTERM or SIGINT
@@ -328,7 +330,7 @@ class _Process:
 
     def _time_is_over(self) -> None:
         """Log the unreplicated artifacts and exit. Runs on a timer thread if the shutdown deadline is about to pass."""
-        if not self.told:
+        if self.telling.acquire(timeout=TELL_SECONDS) and not self.told:
             with contextlib.suppress(Exception):  # the event loop changes the core concurrently
                 unsafe = tuple(pending.record for pending in self.agent.core.backlog.own_open())
                 self._tell(Exit(unsafe, self.agent.core.evacuation.farewell()), self.last.verdict())
@@ -385,7 +387,11 @@ class _Process:
         return 0 if verdict.safe else EXIT_UNSAFE
 
     def _tell(self, result: Exit, verdict: Verdict) -> None:
-        self.told = True
+        with self.telling:
+            self.told = True
+            self._log_result(result, verdict)
+
+    def _log_result(self, result: Exit, verdict: Verdict) -> None:
         for reason in self.last.reasons(verdict, but=result.unsafe):
             self.report(Report("error", "unsafe", reason))
         if result.farewell is not None:

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from node import daemon
-from protocol.effects import Report
+from protocol.effects import Exit, Report
+from tests.support.agents import GENEROUS_SECONDS
 from tests.support.cores import Bench
 
 THREADS = """
@@ -48,6 +49,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.last, made.restarts = daemon.FinalFlush(made.agent), daemon.Restarts.inherited({})
     made.preemption = SimpleNamespace(ending=SimpleNamespace(budget_seconds=lambda seconds: seconds))  # type: ignore[assignment]
     made.report, made.told, made.over_at, made.signalled_at = said.append, False, 0.0, None
+    made.telling = threading.RLock()
     made.stopping = SimpleNamespace(is_set=lambda: False, set=lambda: None)  # type: ignore[assignment]
     before = set(threading.enumerate())
     yield made, said
@@ -75,6 +77,25 @@ def test_a_forced_exit_logs_the_unsafe_artifacts(process: Any) -> None:
     assert ended.value.args == (daemon.EXIT_UNSAFE,)
     unchecked, artifact = [report.message for report in said if report.event == "unsafe"]
     assert ("not checked in time" in unchecked, "npz/training/only" in artifact) == (True, True)
+
+
+def test_a_forced_exit_lets_the_event_loop_finish_its_log(process: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    made, said = process
+    logged_at_exit: list[int] = []
+    monkeypatch.setattr(daemon, "TELL_SECONDS", GENEROUS_SECONDS)
+    monkeypatch.setattr(os, "_exit", lambda code: logged_at_exit.append(len(said)))
+    timer = threading.Thread(target=made._time_is_over)
+
+    def report(line: Report) -> None:
+        if not said:
+            timer.start()
+            timer.join(0.05)  # an exit that does not wait happens now
+        said.append(line)
+
+    made.report = report
+    made._tell(Exit(tuple(pending.record for pending in made.agent.core.backlog.own_open())), made.last.verdict())
+    timer.join()
+    assert logged_at_exit == [len(said)] == [2]
 
 
 def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any) -> None:
