@@ -138,7 +138,8 @@ class Fetcher:
         finally:
             for thread in others:
                 thread.join()
-        self._job.raise_if_cancelled()
+        if not partial.complete:  # `get` cancels the download once it has read the last chunk
+            self._job.raise_if_cancelled()
 
     def _work(self, partial: Partial) -> None:
         """Download queued chunk ranges in one thread, switching to the next source when one fails."""
