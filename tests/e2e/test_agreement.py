@@ -42,7 +42,8 @@ def put_many(fleet: LocalFleet, node: str, kind: str, count: int, folder: Path) 
 
 def test_a_node_that_was_down_converges_after_one_exchange(tmp_path: Path) -> None:
     """No periodic digest is due for ten minutes, so the node must catch up from the comparison at session start."""
-    with running(gossip_interval_seconds=600) as fleet:
+    hosts = {**HOSTS, "c": {**HOSTS["c"], "flush_seconds": GENEROUS_SECONDS}}
+    with running(hosts, gossip_interval_seconds=600) as fleet:
         assert fleet.terminate("c") == 0
         put_many(fleet, "a", "npz", RECORDS, tmp_path)
         fleet.until(lambda: len(known(fleet, "b")) == RECORDS, "b knows all", GENEROUS_SECONDS)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet
+from node.transports.failover import IN_PROGRESS
 from node.transports.selection import ARIA2_BYTES_MIN
 from tests.e2e.test_broken_transports import rot, written_below
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, running, tool, written
@@ -44,9 +45,14 @@ class World:
         self.fleet.spore("c", "get", f"bulk/bulk/{name}", "-o", str(to))
         assert to.read_bytes() == content
         to.unlink()
-        facts = self.fleet.where("c", f"bulk/bulk/{name}")
-        assert facts is not None
-        return [(way["transport"], way["outcome"]) for way in facts["transfers"]]
+
+        def ended() -> list[tuple[str, str]]:
+            """`get` reads the chunks as they arrive, so it may exit before the transport has cleaned up."""
+            ways = self.fleet.ask("c", "where", name=f"bulk/bulk/{name}")["transfers"]
+            tried = [(way["transport"], way["outcome"]) for way in ways]
+            return [] if any(outcome == IN_PROGRESS for _, outcome in tried) else tried
+
+        return list(self.fleet.until(ended, "every attempt has ended", GENEROUS_SECONDS))
 
 
 @pytest.fixture(scope="module")

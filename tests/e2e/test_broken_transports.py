@@ -166,16 +166,16 @@ def _is_like(path: Path, content: bytes) -> bool:
 def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resumes_later(world: World) -> None:
     fleet, content = world.fleet, os.urandom(12 * MIB)
     filler = world.disk / "somebody's"
-    fleet.spore("a", "limit", "8")  # rsync gets a quarter of this rate, so the transfer takes six seconds
+    fleet.spore("a", "limit", "4")  # rsync gets a quarter of this rate, so the transfer would take twelve seconds
     written(fleet, "a", "models/fifth.pth", content)
     under_way(world, "models/fifth.pth")
     free = os.statvfs(world.disk).f_bavail * os.statvfs(world.disk).f_frsize
     subprocess.run(["fallocate", "-l", str(free), str(filler)], check=False, capture_output=True)
     world.until_tried("models/fifth.pth", "rsync", "o space left")
     assert not (world.disk / "models/fifth.pth").exists()
+    fleet.spore("a", "limit", "default")
     filler.unlink()
     world.delivered_by("models/fifth.pth", content)
-    fleet.spore("a", "limit", "default")
 
 
 def under_way(world: World, path: str) -> None:
@@ -195,7 +195,7 @@ def written_below(workshop: Path) -> int:
 def test_after_the_source_dies_only_the_missing_part_is_transferred(world: World) -> None:
     """Both the agent and the SSH server die, so no relay can fetch the file until the machine is back."""
     fleet, content = world.fleet, os.urandom(12 * MIB)
-    fleet.spore("a", "limit", "8")
+    fleet.spore("a", "limit", "4")  # until the agent restarts
     written(fleet, "a", "models/sixth.pth", content)
     under_way(world, "models/sixth.pth")
     fleet.kill("a")

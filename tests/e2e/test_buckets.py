@@ -93,6 +93,8 @@ def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_
         holds(fleet, "y", "models/best é+.pt", b"two")
         holds(fleet, "x", "checkpoints/step-1/config.json", b"{}")
         assert read_folder(fleet.nodes["x"].root / "checkpoints/step-1") == folder
+        for row in rows:
+            durable(fleet, "y", row["name"])
         assert "2 artifacts skipped: live nodes have them" in fleet.spore("y", "adopt", url).stdout
         assert "there is no spore backup" in fleet.spore("y", "adopt", f"{url}2", check=False).stderr
 
@@ -104,25 +106,29 @@ def test_another_node_resumes_the_upload_when_the_uploader_dies(store: Store) ->
         dead.wait(GENEROUS_SECONDS)
         return error(500, "InternalError")
 
-    def parts(status: int) -> list[int]:
-        seen = [asked for asked in list(store.gate.seen) if asked.status == status and asked.method == "PUT"]
-        return sorted(number for asked in seen if 0 < (number := int(asked.query.get("partNumber", 0))) < 9)
+    def part_of(asked: Asked) -> int:
+        """Return a part's number, or 0 for other requests and for the label, which has the last part's number."""
+        return int(asked.query.get("partNumber", 0)) if asked.size >= MIB else 0
+
+    def stored() -> list[int]:
+        return sorted(part_of(asked) for asked in list(store.gate.seen) if part_of(asked) and asked.status == 200)
 
     with fleet_with(store, {"url": url}) as fleet:
         all_can_upload(fleet, 3)
-        store.gate.fail(1, never, lambda asked: asked.query.get("partNumber") == "6")
+        store.gate.fail(999, never, lambda asked: part_of(asked) == 6 and not dead.is_set())
         written(fleet, "a", "checkpoints/large.pt", content)
-        fleet.until(lambda: len(parts(200)) == 5, "all parts but one are there", GENEROUS_SECONDS)
-        assert bucket_of(fleet, "a")["sent_bytes"] >= 40 * MIB
+        durable(fleet, "a", "checkpoint/checkpoints/large.pt")
+        fleet.until(lambda: stored() == [1, 2, 3, 4, 5], "all parts but the last are there", GENEROUS_SECONDS)
+        fleet.until(lambda: bucket_of(fleet, "a")["sent_bytes"] >= 40 * MIB, "a has sent them", GENEROUS_SECONDS)
         fleet.kill("a")
         dead.set()
         assert arrived(fleet, store, url, content)["checkpoint/checkpoints/large.pt"] == content
-        assert parts(200)[:5] == [1, 2, 3, 4, 5]
+        assert stored()[:6] == [1, 2, 3, 4, 5, 6]
 
 
 def test_an_unreachable_bucket_blocks_nothing_and_receives_everything_when_it_is_back(store: Store) -> None:
     url, store.gate.down = store.new_bucket(), True
-    with fleet_with(store, {"url": url}) as fleet:
+    with fleet_with(store, {"url": url}, flush_seconds=GENEROUS_SECONDS) as fleet:
         written(fleet, "a", "models/m.pt", b"m")
         fleet.spore("a", "wait", "model/models/m.pt", "--copies", "2")
         fleet.spore("a", "safe", "--deadline", LONG)
@@ -189,7 +195,8 @@ def test_the_wait_covers_files_that_are_ingested_but_not_yet_committed(store: St
     url = store.new_bucket()
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE) as fleet:
         all_can_upload(fleet, 1)
-        with closing(sqlite3.connect(fleet.nodes["a"].folder / "manifest.db", isolation_level=None)) as manifest:
+        path = fleet.nodes["a"].folder / "manifest.db"
+        with closing(sqlite3.connect(path, GENEROUS_SECONDS, isolation_level=None)) as manifest:
             manifest.execute("BEGIN IMMEDIATE")  # blocks the agent's next commit, as a slow disk would
             written(fleet, "a", "outputs/last.txt", b"last")
             facts = fleet.ask("a", "safe", deadline_seconds=1, outside=True)
@@ -204,6 +211,9 @@ def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(sto
             done = fleet.spore("a", "safe", "--outside", "--deadline", "2", "--json", check=False)
             assert done.returncode == 1
             return [row["name"] for row in json.loads(done.stdout)["outside"]["missing"]]
+
+        def count_unconfirmed() -> int:
+            return fleet.spore("a", "safe", "--deadline", "2", "--json", check=False).stdout.count("does not confirm")
 
         store.gate.fail(999, error(403, "AccessDenied"), lambda asked: asked.method == "PUT" and "no.txt" in asked.key)
         for name in ("yes", "no"):
@@ -221,7 +231,7 @@ def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(sto
         written(fleet, "a", "outputs/late.txt", b"late")
         unconfirmed = [f"output/outputs/{name}.txt" for name in ("late", "no", "yes")]
         fleet.until(lambda: sorted(missing()) == unconfirmed, "a bucket that is down confirms none", GENEROUS_SECONDS)
-        assert fleet.spore("a", "safe", "--deadline", "2", "--json", check=False).stdout.count("does not confirm") > 2
+        fleet.until(lambda: count_unconfirmed() > 2, "a check ends within its deadline", GENEROUS_SECONDS)
         link = fleet.nodes["a"].folder / "workspace/out"
         link.unlink()
         write_folder(link, {"astray.txt": b"?"})
@@ -245,12 +255,15 @@ def test_the_final_flush_of_a_single_node_uploads_to_the_bucket_or_reports_the_r
 
 def test_a_scheduled_backup_uploads_the_newest_version_from_one_node_within_its_egress_limits(store: Store) -> None:
     url, content = store.new_bucket(), Random(1).randbytes(3 * MIB)
-    hosts = {"a": {"receive": {"npz": False}, "allowed_external_storage": [{"url": url}]}, "b": {}, "c": {}}
+    hosts = {"a": {"receive": {"npz": False}}, "b": {}, "c": {}}
     hosts["a"]["metrics_port"] = port = free_ports(1)[0]
-    with running(hosts, only=("b", "c"), env=store.env, min_copies=1, gossip_interval_seconds=1) as fleet:
+    with running(hosts, env=store.env, min_copies=1, gossip_interval_seconds=1) as fleet:
         written(fleet, "b", "training/t.npz", content)
-        durable(fleet, "b", "npz/training/t.npz")
-        fleet.start("a")
+        durable(fleet, "a", "npz/training/t.npz")
+        hosts["a"]["allowed_external_storage"] = [{"url": url}]  # only now, because the first backup is due at once
+        (fleet.nodes["a"].folder / "distributed_hosts.yaml").write_text(fleet.hosts_file())
+        signalled(fleet, "a", signal.SIGHUP)
+        logged(fleet, "a", "reloaded")
         fleet.until(lambda: bucket_of(fleet, "a")["done_for"], "a has run", GENEROUS_SECONDS)
         assert readable(store, url) == {"npz/training/t.npz": content}
         assert bucket_of(fleet, "a")["last"]["files"] == 1

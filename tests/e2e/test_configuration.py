@@ -133,6 +133,7 @@ def test_a_token_adds_a_machine_at_any_issuer_and_a_fork_resolves(monkeypatch: p
         assert "lost to a concurrent change on a" in alarms(fleet, "b")
         on(fleet, "b", "config apply --wait 90")
         assert "lost" not in alarms(fleet, "b")
+        agree(fleet)  # the settings are unchanged, so `--wait` did not wait, and a's next change could fork again
         fleet.until(lambda: ["d", "e"] in [row["nodes"] for row in fleet.ask("a", "tokens")], "a counts the uses")
 
         on(fleet, "a", "config rollback 1 --wait 90")

@@ -72,6 +72,7 @@ def test_get_here_fetches_the_newest_version_and_keeps_the_existing_file(fleet: 
     target = fleet.nodes["c"].root / "notes.txt"
     target.write_bytes(own)
     put(fleet, "b", "notes.txt", theirs)
+    durable(fleet, "c", "checkpoint/notes.txt")  # the one copy that `put` waits for may be on a
     said = fleet.spore("c", "get", "checkpoint/notes.txt", "--here").stdout
     assert target.read_bytes() == theirs
     assert "kept as checkpoint/notes.txt~c" in said
@@ -104,6 +105,7 @@ def test_get_here_keeps_an_unrecorded_file_as_a_conflict_copy_and_refuses_to_rep
 def test_rm_keeps_files_that_other_nodes_wrote_and_reports_them(fleet: LocalFleet) -> None:
     first, second = os.urandom(100), os.urandom(110)
     put(fleet, "a", "shared.bin", first)
+    durable(fleet, "b", "checkpoint/shared.bin")  # the one copy that `put` waits for may be on c
     put(fleet, "b", "shared.bin", second)
     said = fleet.spore("b", "rm", "checkpoint/shared.bin").stdout
     assert "checkpoint/shared.bin~a" in said

@@ -11,7 +11,7 @@ import pytest
 
 import spore
 from node.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, started, written
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, copies_below, durable, holds, plain, running, started, written
 from tests.support.folders import read_folder, write_folder
 
 pytestmark = pytest.mark.processes
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    with running() as made:
+    with running({**HOSTS, "b": {**HOSTS["b"], "flush_seconds": GENEROUS_SECONDS}}) as made:
         yield made
 
 
@@ -87,8 +87,9 @@ def test_get_of_a_damaged_directory_or_of_one_file_in_it_uses_other_holders(flee
 
 def test_get_fails_and_writes_nothing_when_every_copy_is_damaged(fleet: LocalFleet, tmp_path: Path) -> None:
     content = os.urandom(200_000)
-    written(fleet, "a", "models/all.pth", content)
+    original = written(fleet, "a", "models/all.pth", content)
     durable(fleet, "a", "model/models/all.pth")
+    fleet.until(lambda: copies_below(fleet, "a", content) == [original], "a has no private copy", GENEROUS_SECONDS)
     for node in HOSTS:
         holds(fleet, node, "models/all.pth", content)
     for node in HOSTS:

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.processes
 MIB = 1 << 20
 TWO = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 THREE = {**TWO, "c": {"provider": "three"}}
-SLOW = "8 MB/s"  # an upload takes several seconds, which is long enough to interrupt it
+SLOW_MBPS = 4  # leaves eight seconds to interrupt a transfer after its first third
 
 
 def sent_payload(fleet: LocalFleet, node: str) -> int:
@@ -54,12 +54,14 @@ def half_way(fleet: LocalFleet, node: str, size: int) -> int:
 
 def test_a_killed_receiver_resumes_its_download() -> None:
     content = os.urandom(48 * MIB)
-    with running(TWO, min_copies=1, bandwidth_limit=SLOW) as fleet:
+    with running(TWO, min_copies=1) as fleet:
+        fleet.spore("a", "limit", str(SLOW_MBPS))
         written(fleet, "a", "checkpoints/step", content)
         had = half_way(fleet, "b", len(content))
         fleet.kill("b")
         before = sent_payload(fleet, "a")
         started(fleet, "b")
+        fleet.spore("a", "limit", "default")
         holds(fleet, "b", "checkpoints/step", content)
         durable(fleet, "a", "checkpoint/checkpoints/step", plain(content))
         again = sent_payload(fleet, "a") - before
@@ -70,20 +72,24 @@ def test_a_killed_receiver_resumes_its_download() -> None:
 
 def test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder() -> None:
     content = os.urandom(48 * MIB)
-    with running(THREE, min_copies=1, bandwidth_limit=SLOW, only=("a", "b")) as fleet:
+    with running(THREE, min_copies=1, only=("a", "b")) as fleet:
         written(fleet, "a", "models/best.pth", content)
         holds(fleet, "b", "models/best.pth", content)
         durable(fleet, "a", "model/models/best.pth", plain(content))
+        for node in "ab":
+            fleet.spore(node, "limit", str(SLOW_MBPS // 2))
         started(fleet, "c")
         half_way(fleet, "c", len(content))
         fleet.kill("b")
+        fleet.spore("a", "limit", "default")
         holds(fleet, "c", "models/best.pth", content)
         assert fleet.nodes["a"].running
 
 
 def test_an_origin_that_dies_mid_transfer_sends_the_rest_after_its_restart() -> None:
     content = os.urandom(48 * MIB)
-    with running(TWO, min_copies=1, bandwidth_limit=SLOW) as fleet:
+    with running(TWO, min_copies=1) as fleet:
+        fleet.spore("a", "limit", str(SLOW_MBPS))  # until the agent restarts
         written(fleet, "a", "checkpoints/step", content)
         had = half_way(fleet, "b", len(content))
         fleet.kill("a")

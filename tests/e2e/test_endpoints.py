@@ -13,13 +13,14 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
-from tests.support.agents import GENEROUS_SECONDS, durable, logged, process_id, running, started, tool, written
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, logged, process_id, running, started, tool, written
 from tests.support.checkpoints import COMPLETE
 from tests.support.folders import read_folder, write_folder
 from tests.support.paths import ROOT
@@ -32,7 +33,7 @@ CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    with running() as made:
+    with running({**HOSTS, "c": {**HOSTS["c"], "flush_seconds": GENEROUS_SECONDS}}) as made:
         written(made, "a", "models/large.pth", CONTENT)
         durable(made, "a", "model/models/large.pth")
         yield made
@@ -142,7 +143,7 @@ def test_a_client_without_a_cluster_certificate_gets_nothing(fleet: LocalFleet, 
 
 
 def test_a_connection_without_tls_gets_no_response(fleet: LocalFleet) -> None:
-    for begin in (b"GET / HTTP/1.1\r\nHost: b\r\n\r\n", b"SSH-2.0-OpenSSH_9.0\r\n", os.urandom(4_096)):
+    for begin in (b"GET / HTTP/1.1\r\nHost: b\r\n\r\n", b"SSH-2.0-OpenSSH_9.0\r\n", Random(1).randbytes(4_096)):
         with socket.create_connection(("127.0.0.1", fleet.nodes["b"].port), timeout=GENEROUS_SECONDS) as raw:
             answer = b""
             with contextlib.suppress(OSError):  # the agent may close the connection during the send or the read

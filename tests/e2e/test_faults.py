@@ -40,7 +40,9 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    with running(flush_seconds=2, wal_bytes_max="6 MiB") as made:
+    """Yield a cluster in which a's final flush ends after two seconds, and b's has all the time that it needs."""
+    hosts = {**HOSTS, "b": {**HOSTS["b"], "flush_seconds": GENEROUS_SECONDS}}
+    with running(hosts, flush_seconds=2, wal_bytes_max="6 MiB") as made:
         yield made
 
 
@@ -88,21 +90,21 @@ def test_the_flush_deadline_is_met_when_peers_accept_nothing(fleet: LocalFleet, 
 
 
 def test_a_second_sigterm_exits_immediately(fleet: LocalFleet, tmp_path: Path) -> None:
-    with stopped(fleet, "b", "c"):
-        put(fleet, "a", tmp_path, "hurried", os.urandom(1_000))
-        before = len([line for line in lines(fleet, "a") if "leaving: " in line])
-        signalled(fleet, "a", signal.SIGTERM)
+    with stopped(fleet, "c"):  # b keeps its session with a, so it does not give up
+        put(fleet, "b", tmp_path, "hurried", os.urandom(1_000))
+        before = len([line for line in lines(fleet, "b") if "leaving: " in line])
+        signalled(fleet, "b", signal.SIGTERM)
         fleet.until(
-            lambda: len([line for line in lines(fleet, "a") if "leaving: " in line]) > before,
-            "a leaves",
+            lambda: len([line for line in lines(fleet, "b") if "leaving: " in line]) > before,
+            "b leaves",
             GENEROUS_SECONDS,
         )
         time.sleep(TOGETHER_SECONDS)
-        signalled(fleet, "a", signal.SIGTERM)
-        assert fleet.wait_end("a") == 1
-    assert "without finishing" in logged(fleet, "a", "stopped_now: ")
-    started(fleet, "a")
-    durable(fleet, "a", "checkpoint/hurried")
+        signalled(fleet, "b", signal.SIGTERM)
+        assert fleet.wait_end("b") == 1
+    assert "without finishing" in logged(fleet, "b", "stopped_now: ")
+    started(fleet, "b")
+    durable(fleet, "b", "checkpoint/hurried")
 
 
 def test_sigterm_without_a_backlog_exits_with_0(fleet: LocalFleet, tmp_path: Path) -> None:
@@ -158,14 +160,14 @@ def test_a_full_wal_delays_puts_and_rejects_none(fleet: LocalFleet, tmp_path: Pa
         )
         fleet.until(lambda: fleet.ask("a", "status")["wal"]["entries"] >= 30, "the log fills", GENEROUS_SECONDS)
         logged(fleet, "a", "log_full", "undelivered entries")
-        assert fleet.ask("a", "status")["wal"]["waits_seconds"] > 0
+        fleet.until(lambda: fleet.ask("a", "status")["wal"]["waits_seconds"] > 0, "status shows it", GENEROUS_SECONDS)
     out, err = putting.communicate(timeout=GENEROUS_SECONDS)
     assert (putting.returncode, err) == (0, b"")
     assert len(json.loads(out)) == len(sources)
     assert not [line for line in lines(fleet, "a") if "disk_failed" in line]
     assert fleet.spore("a", "flush").returncode == 0
     logged(fleet, "a", "log_has_room")
-    assert fleet.ask("a", "status")["wal"]["waits_seconds"] == 0
+    fleet.until(lambda: fleet.ask("a", "status")["wal"]["waits_seconds"] == 0, "no put waits", GENEROUS_SECONDS)
 
 
 def command(fleet: LocalFleet, node: str, *arguments: str) -> list[str]:

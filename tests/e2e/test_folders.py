@@ -22,7 +22,7 @@ FILES = COMPLETE["Hugging Face Trainer"][1] | {
 def test_flush_reports_a_directory_that_it_could_not_ingest() -> None:
     with running() as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES | {"model.safetensors": FILES["model.safetensors"][:1000]})
-        result = fleet.spore("a", "flush", "--deadline", "5", check=False)
+        result = fleet.spore("a", "flush", check=False)
         assert (result.returncode, result.stdout) == (1, "")
         assert f"{STEP}: is incomplete" in result.stderr
 
@@ -118,7 +118,8 @@ def test_newest_means_the_last_checkpoint_whose_data_survives(tmp_path: Path) ->
         durable(fleet, "a", NAME)
         (fleet.nodes["a"].root / "checkpoints/run/events.out.tfevents.1").write_bytes(b"a log is no checkpoint")
         durable(fleet, "a", "checkpoint/checkpoints/run/events.out.tfevents.1")
-        state = {"trainer_state.json": b'{"global_step": 1000}', "model.safetensors": safetensors({"w": 30_000_000})}
+        weights = safetensors({"w": 30_000_000})[:-30_000_000] + os.urandom(30_000_000)  # zeros would arrive at once
+        state = {"model.safetensors": weights, "trainer_state.json": b'{"global_step": 1000}'}
         write_folder(fleet.nodes["a"].root / "checkpoints/run/checkpoint-1000", FILES | state)
         fleet.until(lambda: fleet.where("b", "checkpoint/checkpoints/run/checkpoint-1000"), "b knows", GENEROUS_SECONDS)
         fleet.kill("a")

@@ -48,6 +48,7 @@ class Issuer:
             "HOME": str(home),
             "PATH": str(home),
             "AWS_EC2_METADATA_SERVICE_ENDPOINT": url,
+            "AWS_METADATA_SERVICE_TIMEOUT": "60",
             "AWS_ENDPOINT_URL": url,
             "GCE_METADATA_HOST": url.removeprefix("http://"),
             "AZURE_POD_IDENTITY_AUTHORITY_HOST": url,

@@ -265,14 +265,15 @@ class Huge:
         raise AssertionError
 
 
-def test_objects_beyond_the_limits_are_rejected_before_anything_is_sent(store: Store, bucket: Bucket) -> None:
+def test_objects_beyond_the_limits_are_rejected_before_anything_is_sent(store: Store, url: str, bucket: Bucket) -> None:
     with pytest.raises(BucketError, match="limit of 5 TiB"):
         upload(bucket, "a", Huge((5 << 40) + 1), "v1")
     with pytest.raises(BucketError, match="more than 1024 bytes"):
         bucket.put("ä" * 513, b"")
     with pytest.raises(BucketError, match="not UTF-8"):
         bucket.put("a\udcff", b"")
-    assert store.gate.seen == []
+    name = url.partition("://")[2]  # the proxy may record an aborted request of an earlier test late
+    assert [asked for asked in store.gate.seen if name in asked.key.split("/")] == []
 
 
 @pytest.mark.parametrize("size", [(16 << 20) + 1, 5 * 10**9 + 1, 9_990 * PART_BYTES, 9_990 * PART_BYTES + 1, 5 << 40])
