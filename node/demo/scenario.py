@@ -21,7 +21,7 @@ from typing import Any
 from blake3 import blake3
 
 from node.demo.game import SelfPlay, count_games
-from node.demo.local_fleet import LocalFleet, LocalFleetError
+from node.demo.local_fleet import POLL_SECONDS, LocalFleet, LocalFleetError
 from node.demo.trainer import read_checkpoint, save_checkpoint
 from node.demo.training_run import TrainingRun
 from node.render.text import print_table
@@ -39,6 +39,7 @@ HOSTS: dict[str, dict[str, Any]] = {
 }
 PAIR = ("train-1", "train-2")  # share one root, as over NFS
 SPOT, VICTIM = "play-2", "keeper"
+ASKED = "train-1"  # the node whose reports are checked at the end
 WRITERS, SHARED_PATH = ("play-1", "keeper"), "checkpoints/last.ckpt"
 STEP = "checkpoints/run/checkpoint-500"  # a directory artifact
 
@@ -139,7 +140,7 @@ class Demo:
         self._write_conflict()
         played = {"play-1": games["play-1"].games, SPOT: games_played}
         self._recreate_database(games["play-1"])
-        return list(self._violations(played, code))
+        return [*self._lasting_copy_violations(), *self._violations(played, code)]
 
     def _restore_checkpoint(self) -> None:
         """Restore the newest checkpoint on another node, after the training node has shut down."""
@@ -233,31 +234,43 @@ class Demo:
 
     # --- the independent check ---
 
-    def _violations(self, played: dict[str, int], code: int) -> Iterator[str]:
-        """Yield a message for each violated guarantee."""
-        asked = "train-1"
+    def _lasting_copy_violations(self) -> list[str]:
+        """Compare the disks with the agents' reports until they agree, and otherwise return the last differences.
+
+        The agents keep running, so a copy may arrive or move between the scan of a disk and the report.
+        """
+        deadline = time.monotonic() + SECONDS_MAX
+        while (found := list(self._copy_violations())) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+        return found
+
+    def _copy_violations(self) -> Iterator[str]:
+        """Yield a message for each artifact whose copies are missing, duplicated or misreported."""
         roots = self._files_by_root()
         risks = {
             risk["name"] for n, node in self.fleet.nodes.items() if node.running for risk in self.fleet.ask(n, "risk")
         }
-        rows = self.fleet.rows(asked, "ls")  # `TrainingRun` has checked the run by continuing it
+        rows = self.fleet.rows(ASKED, "ls")  # `TrainingRun` has checked the run by continuing it
         listed = [row["name"] for row in rows if not row["folder"] and not row["name"].startswith("watch/")]
         for name in sorted(set(listed) | set(self.artifacts) - {f"checkpoint/{STEP}"}):
-            yield from self._check_artifact(asked, name, roots, risks)
+            yield from self._check_artifact(ASKED, name, roots, risks)
         whole = [n for n in roots if n != SPOT and read_checkpoint(self.fleet.nodes[n].root / STEP) == self.checkpoint]
         if len(whole) < 2 or not self.resumed:
             yield f"the checkpoint {STEP} is intact in only {len(whole)} other stores, or could not be restored"
         held = [path for paths in roots["coordinator"].values() for path in paths]
         if held:
             yield f"the excluded coordinator holds {len(held)} files: {held[0]}"
-        if code:
-            yield f"{SPOT} exited with code {code}: some data was not replicated"
         for node, content in self.own.items():
             if (self.fleet.nodes[node].root / SHARED_PATH).read_bytes() != content:
                 yield f"{node}'s own {SHARED_PATH} was overwritten"
             if not any(blake3(content).hexdigest() in roots[store] for store in roots if store != node):
                 yield f"{node}'s version of {SHARED_PATH} has no remote copy"
-        yield from self._check_games(asked, played)
+
+    def _violations(self, played: dict[str, int], code: int) -> Iterator[str]:
+        """Yield a message if the final flush failed, or if a database lacks games."""
+        if code:
+            yield f"{SPOT} exited with code {code}: some data was not replicated"
+        yield from self._check_games(ASKED, played)
 
     def _check_artifact(
         self, asked: str, name: str, roots: dict[str, dict[str, list[Path]]], risks: set[str]

@@ -25,7 +25,7 @@ from tests.support.rented import KEEPERS, SCRIPTS, TRAINER_PYTHON, Machine, toke
 
 pytestmark = pytest.mark.processes
 PAUSE_SECONDS = 0.2  # per step; the scripts save every five steps
-STEPS_PER_MACHINE = 60  # more than a machine can do before it is preempted
+ENDLESS = 10**6  # steps, so that no trainer finishes before it is preempted
 SAVED = {"plain": "step-*.pt", "hugging_face": "checkpoint-*/trainer_state.json", "with_lightning": "*/*.ckpt"}
 SHARES = {"plain": 0.76, "hugging_face": 0.12, "with_lightning": 0.12}  # the last two take 10 s to import
 
@@ -79,10 +79,10 @@ def preempt(fleet: LocalFleet, machine: Machine, run: str, script: str, notice: 
 def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]) -> None:
     """Train with one preemption per notice period, and compare the weights with those of an uninterrupted run."""
     run, token, random = f"{script}-{len(notices)}", token_of(fleet), Random(len(notices))
-    steps, due, counts = STEPS_PER_MACHINE * len(notices) + 20, 0, Counter[str]()
+    reached, due, counts = 0, 0, Counter[str]()
     for number, notice in enumerate([*notices, None]):
         with Machine(folder / "disk").join(token, f"{run.replace('_', '-')}-{number}") as machine:
-            pause = 0 if notice is None else PAUSE_SECONDS
+            steps, pause = (reached // 5 * 5 + 20, 0) if notice is None else (ENDLESS, PAUSE_SECONDS)
             machine.start(run, [TRAINER_PYTHON, SCRIPTS / f"{script}.py", machine.outputs, steps, pause])
             began = int(machine.heard(r"begins at (\d+)")[1])
             assert began >= due, f"step {due} was durable:\n{machine.said()}"
@@ -91,12 +91,19 @@ def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]
                 weights, env = weights_in(machine.said()), machine.env
             else:
                 due = preempt(fleet, machine, run, script, notice, random)
+                machine.freeze()
+                reached = max(reached, step_on_disk(machine.outputs, script))
                 counts[f"{notice} s notice" if notice else "no notice"] += 1
                 print(f"{script}: machine {number} began at step {began}, had {notice} s notice, and left step {due}")
     command = [TRAINER_PYTHON, SCRIPTS / f"{script}.py", folder / "uninterrupted", str(steps), "0"]
     assert weights == weights_in(subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout)
-    (row,) = (row for row in fleet.ask("keeper-2", "runs") if row["name"] == run)
-    assert (row["step"], row["durable"]) == (steps, True)
+    Machine.until(
+        lambda: (
+            [(row["step"], row["durable"]) for row in fleet.ask("keeper-2", "runs") if row["name"] == run]
+            == [(steps, True)]
+        ),
+        "the other keeper knows that the last step is durable",
+    )
     print(f"{script}: {counts.total()} preemptions {dict(counts)}, {steps} steps, weights equal an uninterrupted run's")
 
 

@@ -49,6 +49,17 @@ def when_durable(fleet: LocalFleet, node: str, name: str) -> Path:
     return fleet.nodes[node].folder
 
 
+def unsafe(fleet: LocalFleet, name: str) -> spore.Safety:
+    """Return the first verdict that names an artifact. A check that runs out of time says no without naming it."""
+
+    def naming() -> list[spore.Safety]:
+        verdict = spore.safe(deadline=1, directory=fleet.nodes["a"].folder)
+        assert not verdict
+        return [verdict for each in verdict.lost if each.name == name]
+
+    return fleet.until(naming, f"{name} would be lost", GENEROUS_SECONDS)[0]
+
+
 def test_a_checkpoint_put_on_one_node_is_restored_on_another(fleet: LocalFleet) -> None:
     files = {"weights.bin": os.urandom(3 << 20), "state/é x.json": b"{}", "empty": b""}
     write_folder(Path("checkpoints/step-999"), {"weights.bin": b"older"})
@@ -313,8 +324,7 @@ def test_safe_is_true_only_if_nothing_would_be_lost() -> None:
             True,
         )
         assert [(each.name, each.copies, each.needed) for each in spore.risk(directory=at)] == [("notes/a/g", 0, 2)]
-        verdict = spore.safe(deadline=1, directory=at)
-        assert (bool(verdict), verdict.why.startswith("notes/a/g: ")) == (False, True)
+        assert unsafe(fleet, "notes/a/g").why.startswith("notes/a/g: ")
         status = spore.status(directory=at)
         assert (status.node, status.at_risk_bytes, status.nodes_alive, status.fits_bytes) == ("a", 5, 1, None)
         assert all(each.reason and each.action for each in spore.recommend(directory=at))

@@ -39,8 +39,8 @@ HASH_OF_EACH = "import sys; from node.config import load_fleet; print(*(load_fle
 
 
 @contextmanager
-def half_upgraded(code: Path) -> Iterator[LocalFleet]:
-    with running(FOUR, only=TODAY, linger_seconds=None) as fleet:  # released agents do not know this setting
+def half_upgraded(code: Path, **routing: float) -> Iterator[LocalFleet]:
+    with running(FOUR, only=TODAY, linger_seconds=None, **routing) as fleet:  # released agents lack this setting
         keep_released(fleet, code, *RELEASED)
         started(fleet, *RELEASED)
         assert {node: runs(fleet, node) for node in FOUR} == {"a": code, "b": code, "c": ROOT, "d": ROOT}
@@ -58,7 +58,7 @@ def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(released_co
     """Each half replicates what the other accepts, and each version can use the data directory that the other left."""
     models = {f"models/{node}.pth": os.urandom(300_000) for node in FOUR}
     usual = {"models/run/best.safetensors": os.urandom(300_000)}  # the released default patterns do not match this path
-    with half_upgraded(released_code) as fleet:
+    with half_upgraded(released_code, flush_seconds=25) as fleet:  # time for exit code 0 on a busy machine
         for path, model in models.items():
             written(fleet, Path(path).stem, path, model)
         written(fleet, "c", *usual, *usual.values())
@@ -107,6 +107,7 @@ def test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback(released_co
         keep_released(fleet, released_code, "d")
         started(fleet, "d")
         for path, content in CHECKPOINT.items():
+            durable(fleet, "d", f"checkpoint/{step}/{path}")
             released_spore(fleet, released_code, "d", "get", f"checkpoint/{step}/{path}", "-o", str(tmp_path / "file"))
             assert (tmp_path / "file").read_bytes() == content
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
@@ -136,6 +137,8 @@ def put_by_each_half_and_got_by_the_other(fleet: LocalFleet, code: Path, folder:
     put = ("put", str(folder / "put"), "--kind", "npz", "--wait", "2", "--timeout", "90", "--name")
     released_spore(fleet, code, "a", *put, "from-released")
     fleet.spore("c", *put, "from-today")
+    for node, name in (("c", "from-released"), ("d", "from-released"), ("a", "from-today")):
+        durable(fleet, node, f"npz/{name}")  # a node without a copy learns the name by gossip
     fleet.spore("d", "get", "npz/from-released", "-o", str(folder / "got-1"))
     released_spore(fleet, code, "a", "get", "npz/from-today", "-o", str(folder / "got-2"))
     assert (folder / "got-1").read_bytes() == (folder / "got-2").read_bytes() == (folder / "put").read_bytes()

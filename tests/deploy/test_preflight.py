@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from node.demo.local_fleet import free_ports
 from tests.support.paths import ROOT
 
 SCRIPT = ROOT / "deploy/ansible/roles/spore_agent/files/preflight.py"
@@ -151,9 +152,7 @@ def test_group_members_that_do_not_share_their_root_are_detected(facts: dict[str
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="the listener notes in /run, which is root's, that it listens")
 def test_a_host_listens_for_its_peers_until_it_is_stopped(facts: dict[str, Any]) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     there, peers = facts | {"port": port, "prefix": "/nothing/yet"}, {"b": f"127.0.0.1:{port}"}
     assert says("host", there) == ""
     assert says("host", there) == ""  # the listener is left over from an interrupted play

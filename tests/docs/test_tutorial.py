@@ -3,16 +3,16 @@
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
 
+from node.demo.local_fleet import free_ports
 from tests.docs.pages import read
 
 TUTORIAL_SECONDS = 300  # the tutorial promises five minutes
@@ -20,11 +20,8 @@ TUTORIAL_SECONDS = 300  # the tutorial promises five minutes
 
 def with_free_ports(script: str) -> str:
     """Replace the tutorial's fixed ports, which a parallel test run may be using."""
-    with ExitStack() as stack:
-        free = {
-            address: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            for address in set(re.findall(r"127\.0\.0\.1:\d+", script))
-        }
+    addresses = set(re.findall(r"127\.0\.0\.1:\d+", script))
+    free = dict(zip(addresses, free_ports(len(addresses)), strict=True))
     return re.sub(r"127\.0\.0\.1:\d+", lambda found: f"127.0.0.1:{free[found[0]]}", script)
 
 

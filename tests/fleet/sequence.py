@@ -94,7 +94,7 @@ def the_page_takes_three_addresses_to_a_verified_cluster(fleet: Fleet) -> None:
 
 def _is_verified(fleet: Fleet) -> None:
     for host in fleet.hosts:
-        assert fleet.sees_all_hosts(host.name)
+        fleet.until(f"{host.name} sees all", lambda name=host.name: fleet.sees_all_hosts(name))  # type: ignore[misc]
         assert fleet.status(host.name)["at_risk"]["artifacts"] == 0
     holders = [host.name for host in fleet.hosts if (fleet.files(host.name) / "spore-canary").is_file()]
     assert len(holders) >= 3, f"the canary is only on {holders}"  # on its origin and two others
@@ -187,9 +187,8 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
         assert fleet.release(name) == release
         touched = _started(fleet, name) != started
         assert touched == (name == FIRST), f"{name} was{'' if touched else ' not'} restarted"
-    facts = fleet.status(FIRST)
-    assert not facts["draining"]
-    assert facts["members"]["down"] == 0
+    assert not fleet.status(FIRST)["draining"]
+    fleet.until("it sees the others again", lambda: fleet.sees_all_hosts(FIRST))
 
 
 def the_status_of_the_fleet_is_one_line_a_host(fleet: Fleet) -> None:

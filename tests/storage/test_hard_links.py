@@ -204,7 +204,7 @@ def test_a_version_dropped_for_lack_of_space_is_reported_by_name() -> None:
 
 @pytest.mark.system
 def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
-    hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "2 MB/s"}}
+    hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "0.1 MB/s"}}  # a minute for each copy
     with running(hosts, copy_max="1 MiB") as fleet:
         contents = [some_bytes(6 * CHUNK_BYTES, seed) for seed in range(3)]
         names = [f"checkpoint/checkpoints/step-{step}" for step in range(3)]
@@ -216,6 +216,7 @@ def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
         risks = {row["name"]: row["kept"] for row in fleet.ask("a", "risk")}
         assert risks[names[-1]] == "link"
         assert "kept as hard links" in fleet.spore("a", "risk").stdout
+        fleet.ask("a", "limit", rate="none")
         for name, content in zip(names, contents, strict=True):
             durable(fleet, "b", name, plain(content))
         holds(fleet, "c", "checkpoints/step-0", contents[0])

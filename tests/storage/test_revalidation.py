@@ -251,7 +251,11 @@ def test_a_copied_disk_keeps_its_replicas_and_a_users_new_file_is_ingested() -> 
         written(fleet, "a", "checkpoints/step-1", SMALL)
         durable(fleet, "a", games)
         durable(fleet, "a", step)
-        fleet.until(lambda: holders(fleet, "c", step) == {"a", "b", "c"}, "all hold the checkpoint", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: all(holders(fleet, "c", name) == {"a", "b", "c"} for name in (games, step)),
+            "c knows that all hold both",
+            GENEROUS_SECONDS,
+        )
         for node in fleet.nodes:
             fleet.terminate(node)
         root = fleet.nodes["b"].root

@@ -21,7 +21,7 @@ from node.demo.local_fleet import LocalFleet, Node, free_ports
 from node.ipc.client import Client, request_line
 from node.ipc.errors import CommandError
 from node.pki.identity import Identity
-from tests.support.agents import started
+from tests.support.agents import GENEROUS_SECONDS, started
 from tests.support.final_flushes import held_by
 
 SIZE_BYTES = 1 << 20
@@ -75,6 +75,7 @@ def lived(fleet: LocalFleet, name: str, random: Random, seconds: float) -> Life:
     for user in users:
         user.start()
     time.sleep(seconds)
+    fleet.until(lambda: any(put.two_copies for put in life.puts) and life.delays, "puts have copies", GENEROUS_SECONDS)
     life.killed_at = time.monotonic()
     fleet.kill(name)
     stop.set()

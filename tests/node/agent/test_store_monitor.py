@@ -58,6 +58,7 @@ def test_a_hanging_root_is_reported_and_blocks_only_one_thread(monkeypatch: pyte
         monitor = StoreMonitor(Path("/r"), root.check)
         assert await monitor.unless_hanging(asyncio.Event().wait, None) is None
         assert [await monitor.probe(0.01) for _ in range(5)] == [HANGS] * 5
+        await until(lambda: root.checks, "the probe to begin")
         assert (monitor.health(), root.checks) == (HANGS, 1)
         root.responds.set()
         await until(lambda: monitor.health() == Health(), "the probe to finish")

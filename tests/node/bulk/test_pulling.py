@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from node.bulk.stream import Timeouts
 from protocol.effects import Pull
 from protocol.events import Pulled
 from protocol.values import ChunkRange, OfferItem, Record
-from tests.support.bulk_world import MIB, Node, Wire, World, content_of, world_in
+from tests.support.bulk_world import GENEROUS_SECONDS, MIB, Node, Wire, World, content_of, world_in
 
 CHUNKS = 6
 
@@ -132,6 +133,9 @@ def test_ending_a_fetch_closes_its_files(story: Story) -> None:
     assert (moving.transfer, moving.direction, moving.bytes_done) == (9, "fetch", MIB)
     story.b.transfers.pulling.end(9)
     assert story.b.transfers.snapshot() == ()
+    for thread in threading.enumerate():
+        if thread.name == "discard":  # it closes the files, so that `end` never blocks
+            thread.join(GENEROUS_SECONDS)
     assert "does not hold" in story.pull(story.c, story.b, 0).error or "no chunk list" in story.c.heard.pulled[-1].error
 
 

@@ -21,6 +21,7 @@ from tests.support.command_line import (
     process,
     put,
     spore,
+    until,
 )
 
 # --- queries ---
@@ -232,6 +233,7 @@ def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent)
 def test_a_long_drain_logs_its_progress_to_a_pipe(agent: Agent) -> None:
     async def drain(**_: Any) -> JsonObject:
         await asyncio.sleep(2 * POLL_SECONDS)
+        await asyncio.to_thread(until, lambda: any(command == "status" for command, _ in agent.api.calls))
         return {"safe": True, "draining": True, "at_risk": {"artifacts": 0, "bytes": 0}, "why": ""}
 
     agent.api.drain, agent.api.drained = drain, False  # type: ignore[method-assign]

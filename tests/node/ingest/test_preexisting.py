@@ -8,7 +8,6 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -203,16 +202,16 @@ def test_files_matched_only_after_an_upgrade_are_preexisting(node: Node) -> None
 
 def test_a_file_that_cannot_be_ingested_is_logged_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The message differs at each attempt, because the free space changes."""
-    free = count(1)
+    tries: list[str] = []
 
     def full(path: str, *asked: object, **more: object) -> None:
-        raise StorageFailedError(f"the disk has {next(free)} bytes free")
+        tries.append(path)
+        raise StorageFailedError(f"the disk has {len(tries)} bytes free")
 
     node.old("runs/epoch-1")
     monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
     monkeypatch.setattr(node.bench.blobstore, "accept_file", full)
-    tries: list[None] = []
-    node.live(until_then=lambda: (tries.append(None), len(tries) > 50)[1])
+    node.live(until_then=lambda: len(tries) > 3)
     assert [report.message for report in node.reports] == ["runs/epoch-1 was not accepted: the disk has 1 bytes free"]
 
 

@@ -112,6 +112,7 @@ def test_a_found_file_that_is_not_ingested_is_listed_after_a_delay(
 ) -> None:
     agent.accepting = False
     written(root, "models/waits.pth")
+    monkeypatch.setattr(unprotected, "INGESTING_SECONDS", 600.0)
     assert told(root, agent) == []
     monkeypatch.setattr(unprotected, "INGESTING_SECONDS", 0.0)
     assert summed(told(root, agent)) == [("models/waits.pth", "waiting", 1, 10)]

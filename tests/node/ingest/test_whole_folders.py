@@ -308,12 +308,12 @@ def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node) -
 
 
 def test_a_killed_run_is_ingested_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frameworks, "SILENT_SECONDS", 1.5)
     path, files = COMPLETE["wandb"]
     name = folder_name(f"checkpoint/{path}")
     write_folder(node.root / path, files | {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")})
     node.live(name)
     assert OPEN_MARK in node.puts[name].meta
+    monkeypatch.setattr(frameworks, "SILENT_SECONDS", 1.5)
     node.live(until_then=lambda: name in node.puts and OPEN_MARK not in node.puts[name].meta)
 
 

@@ -76,7 +76,6 @@ def test_a_silent_peer_is_disconnected(a: Identity, b: Identity) -> None:
     async def story() -> None:
         async with Node(a, session_limits=limits) as first, raw_session(first, b) as mute:
             await mute.send_bytes(hello_frame())
-            await until(lambda: is_up(first, "b"))
             await until(lambda: kinds(first.events) == ["SessionUp", "SessionDown"])  # it reads nothing: no pongs
             assert "silent" in first.events[1].why  # type: ignore[union-attr]
 

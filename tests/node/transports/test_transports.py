@@ -247,8 +247,15 @@ def test_a_stalled_program_is_killed_with_its_children(tmp_path: Path) -> None:
         with pytest.raises(ProgramFailedError, match="stalled for 1 s and was killed"):
             program.wait(1.0)
     child = Path("/proc", (tmp_path / "child").read_text().strip(), "stat")
-    _when(lambda: not child.exists() or child.read_text().split()[2] == "Z", lambda: None).join()
-    assert not child.exists() or child.read_text().split()[2] == "Z"
+
+    def has_ended() -> bool:
+        try:
+            return child.read_text().split()[2] in ("Z", "X")
+        except (FileNotFoundError, ProcessLookupError):  # init may reap it at any moment
+            return True
+
+    _when(has_ended, lambda: None).join()
+    assert has_ended()
 
 
 def test_rsync_gets_its_rate_in_kibibytes() -> None:

@@ -26,6 +26,8 @@ examples = [{"input_ids": ids, "labels": ids} for ids in torch.randint(0, 50, (6
 no_dropout = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
 model = GPT2LMHeadModel(GPT2Config(vocab_size=50, n_positions=8, n_embd=8, n_layer=1, n_head=1, **no_dropout))
 terms = {"save_steps": 5, "save_total_limit": 2, "enable_jit_checkpoint": True, "learning_rate": 1e-3}
+# The rate depends on the step but not on STEPS, which may differ after a restart.
+terms |= {"lr_scheduler_type": "constant_with_warmup", "warmup_steps": 100}
 arguments = TrainingArguments(output, max_steps=steps, report_to=[], disable_tqdm=True, use_cpu=True, **terms)
 trainer = Trainer(model=model, args=arguments, train_dataset=examples, callbacks=[Paced()])
 trainer.train(resume_from_checkpoint=get_last_checkpoint(output) if os.path.isdir(output) else None)
