@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from spore.connection import Connection, Deadline, Location, call
-from spore.errors import OldAgent
-from spore.names import by_name
+from spore.errors import OldAgent, SporeError
+from spore.names import Result, by_name
 from spore.portable.destination import Block, new_folder, save_file, verified
 from spore.values import Artifact, Fetched, JsonObject, OnProgress, Progress, Saved
+
+RESTARTS_MAX = 3  # a writer may replace versions faster than they can be downloaded
 
 
 def get(
@@ -45,7 +47,7 @@ def get(
             save_file(target, incoming.blocks(), header["mode"], any_sidecar=True)
         return Fetched(header["name"], target, header["digest"], header["size"], folder, incoming.verified)
 
-    return call(directory, by_name(name, work), Deadline(None))
+    return _download(directory, by_name(name, work))
 
 
 def read(
@@ -53,6 +55,17 @@ def read(
 ) -> bytes:
     """Return the bytes of an artifact, or of one file of a directory artifact. A directory gives its tar archive."""
     work = by_name(name, lambda agent, artifact: b"".join(Incoming(agent, artifact, version).blocks()))
+    return _download(directory, work)
+
+
+def _download(directory: Location | None, work: Callable[[Connection], Result]) -> Result:
+    """Run a download, and start it again if its holders deleted the version for a newer one."""
+    for _ in range(RESTARTS_MAX):
+        try:
+            return call(directory, work, Deadline(None))
+        except SporeError as error:
+            if error.code != "superseded":
+                raise
     return call(directory, work, Deadline(None))
 
 

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -58,6 +59,39 @@ def test_large_puts_and_gets(tmp_path: Path) -> None:
         assert (getting.returncode, b"checksum" in complaint) == (1, False)
         assert 1 << 20 <= len(first + rest) < len(CONTENT)
         assert CONTENT.startswith(first + rest)
+
+
+def test_a_get_whose_version_is_pruned_returns_the_newer_one(tmp_path: Path) -> None:
+    """The command and the Python client have received bytes by then. The download of `small` has sent them none."""
+    kinds = {"kinds": {"run": {"paths": ["runs/**"], "versions": 1}}}
+    old = {"large": CONTENT, "small": some_bytes(EARLY_BYTES_MIN // 2, seed=3)}
+    with running(HOSTS, kinds) as fleet, ThreadPoolExecutor() as threads:
+        folder, reports = fleet.nodes["b"].folder, []
+
+        def save(name: str, content: bytes) -> str:
+            write_folder(tmp_path / name, {"weights": content})
+            return spore.put(tmp_path / name, kind="run", directory=fleet.nodes["a"].folder).name
+
+        large, small = (save(*each) for each in old.items())
+        fleet.until(lambda: all((fleet.where("b", each) or {}).get("holders") for each in (large, small)), "b knows")
+        fleet.ask("a", "limit", rate="16 Mbit/s")
+        gets = [
+            threads.submit(fleet.spore, "b", "get", large, "-o", str(tmp_path / "back0")),
+            threads.submit(spore.get, large, tmp_path / "back1", progress=reports.append, directory=folder),
+        ]
+        fleet.until(lambda: reports and list(tmp_path.glob(".back0.*")), "both have bytes", GENEROUS_SECONDS)
+        gets.append(threads.submit(spore.get, small, tmp_path / "back2", directory=folder))
+        staging = fleet.nodes["b"].root / ".spore/staging/b"
+        fleet.until(lambda: len(list(staging.glob("*.leaves"))) == 2, "both downloads run", GENEROUS_SECONDS)
+        fleet.ask("a", "limit", rate="4 Mbit/s")
+        for name in ("small", "large"):
+            save(name, name.encode())
+        fleet.ask("a", "limit", rate="1 Gbit/s")
+        for get in gets:
+            get.result(GENEROUS_SECONDS)
+    back = [read_folder(tmp_path / f"back{number}") for number in range(3)]
+    assert back == [{"weights": content} for content in (b"large", b"large", b"small")]
+    assert not list(tmp_path.glob(".back*"))
 
 
 def test_a_put_is_uploaded_while_it_is_copied(tmp_path: Path) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from dataclasses import dataclass
 from glob import escape
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 from blake3 import blake3
 
@@ -37,6 +38,8 @@ from storage.errors import StoreError
 from storage.portable.headers import Entry
 
 Blocks = AsyncIterator[bytes | memoryview]  # a block is valid only until the next one is requested
+GONE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN, Code.NOT_FOUND)  # the errors of a version that no holder delivers
+RESTARTS_MAX = 3  # a writer may replace versions faster than they can be downloaded
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,46 @@ class GetHandler:
             return await self._read(await version_by_digest(self.agent, name, version), user)
         if at:
             return await self._read_first(await versions_until(self.agent, name, at), user)
+        return await self._read_current(name, user, early=not is_chosen)  # a failed choice is retried before any byte
+
+    async def _read_current(self, name: str, user: int, early: bool) -> tuple[r.Get, Blocks]:
+        """Read the newest version. If its holders delete it for a newer one before its first byte, read that one."""
+        restarts = 0
+        while True:
+            began = self._newest(name)
+            try:
+                facts, blocks = await self._read_newest(name, user, early)
+            except ApiError as error:
+                restarts += 1
+                if restarts > RESTARTS_MAX or not self._is_superseded(name, began, error):
+                    raise
+            else:
+                return facts, self._until_superseded(name, began, blocks)
+
+    async def _until_superseded(self, name: str, began: Record | None, blocks: Blocks) -> Blocks:
+        """Pass the blocks on. If a newer version ends the download, tell the client, which can start again."""
+        try:
+            async with aclosing(cast("AsyncGenerator[bytes | memoryview, None]", blocks)):
+                async for block in blocks:
+                    yield block
+        except ApiError as error:
+            if not self._is_superseded(name, began, error):
+                raise
+            message = f"{error.message}; a newer version replaced it during the download, so get it again"
+            raise ApiError(message, code=Code.SUPERSEDED) from error
+
+    def _is_superseded(self, name: str, began: Record | None, error: ApiError) -> bool:
+        now = self._newest(name) if error.code in GONE else None
+        return now is not None and began is not None and now.digest != began.digest
+
+    def _newest(self, name: str) -> Record | None:
+        """Return the newest version of a name, or of the directory artifact that would contain it."""
+        if (record := newest_record(self.agent, name)) is not None:
+            return record
+        around = self._folder_around(name)
+        return around[0] if around else None
+
+    async def _read_newest(self, name: str, user: int, early: bool) -> tuple[r.Get, Blocks]:
         try:
             record = newest_of(self.agent, name)
         except ApiError:
@@ -73,7 +116,7 @@ class GetHandler:
                 await require_readable(self.agent, around[0], user, around[1])
             return await self._get_from_folder(*around)
         if not (is_directory(record) or self.agent.ingestor.live.newest(called(record.name))):
-            return await self._read(record, user, early=not is_chosen)  # a failed choice is retried before any byte
+            return await self._read(record, user, early)
         kept = await versions_until(self.agent, name, math.inf)
         return await self._read_first([each for each in kept if not each.conflict_of] or [record], user)
 
@@ -84,7 +127,7 @@ class GetHandler:
             try:
                 facts, content = await self._read(record, user)
             except ApiError as error:
-                if error.code not in (Code.UNAVAILABLE, Code.HOLDERS_DOWN, Code.NOT_FOUND):
+                if error.code not in GONE:
                     raise
                 failure = failure or error
                 continue

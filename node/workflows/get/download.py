@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from glob import escape
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
@@ -20,7 +21,11 @@ from storage.portable.errors import DamagedError, DestinationError, FileError
 
 FAILOVER_SECONDS = 60.0  # the cluster declares a node dead well within this time
 RETRY_SECONDS = 1.0
+RESTARTS_MAX = 3  # a writer may replace versions faster than they can be downloaded
 DIRECT_BYTES_MIN = 64 << 20  # smaller files are faster through the page cache
+
+Asked = TypeVar("Asked")
+Download = Callable[[Asked, str | None, Path], tuple[dict[str, Any], Path]]
 
 
 class _Incoming:
@@ -48,12 +53,30 @@ class _Incoming:
             progress.clear()
 
 
+def _restarting(download: Download[Asked]) -> Download[Asked]:
+    """Start a download again if its holders deleted the version for a newer one. Standard output cannot be rewound."""
+
+    @wraps(download)
+    def restarting(asked: Asked, output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+        for _ in range(0 if output == "-" else RESTARTS_MAX):
+            try:
+                return download(asked, output, directory)
+            except AgentResponseError as error:
+                if error.code is not Code.SUPERSEDED:
+                    raise
+        return download(asked, output, directory)
+
+    return restarting
+
+
+@_restarting
 def fetch(request: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
     """Download one artifact to `output`, which is "-" for standard output."""
     with Client(directory) as client:
         return _save(_Incoming(client, request), output)
 
 
+@_restarting
 def fetch_newest(request: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
     """Download the newest match of a glob, and retry while no node that stores it responds.
 
@@ -76,6 +99,7 @@ def fetch_newest(request: dict[str, Any], output: str | None, directory: Path) -
         time.sleep(RETRY_SECONDS)
 
 
+@_restarting
 def fetch_below(name: str, output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
     """Download all artifacts below `name`, which ends in "/"."""
     if output == "-":
