@@ -17,7 +17,7 @@ from storage.blobstore.direct_writes import DirectWrites, chunk_buffer
 from storage.files import FileLayer
 from storage.portable.destination import Block, fill_cached, is_hole
 
-BUFFERS = 8  # 1 MiB each: one is filled while the others wait for the disk
+BUFFERS = 4  # 1 MiB each: one is filled while the others wait for the disk
 
 
 def fill_directly(file: BinaryIO, blocks: Iterable[Block]) -> None:
