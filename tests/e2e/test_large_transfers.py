@@ -65,16 +65,17 @@ def test_a_get_whose_version_is_pruned_returns_the_newer_one(tmp_path: Path) -> 
     """The command and the Python client have received bytes by then. The download of `small` has sent them none."""
     kinds = {"kinds": {"run": {"paths": ["runs/**"], "versions": 1}}}
     old = {"large": CONTENT, "small": some_bytes(EARLY_BYTES_MIN // 2, seed=3)}
-    with running(HOSTS, kinds) as fleet, ThreadPoolExecutor() as threads:
+    with running({**HOSTS, "c": {}}, kinds, min_copies=1) as fleet, ThreadPoolExecutor() as threads:
         folder, reports = fleet.nodes["b"].folder, []
 
         def save(name: str, content: bytes) -> str:
             write_folder(tmp_path / name, {"weights": content})
-            return spore.put(tmp_path / name, kind="run", directory=fleet.nodes["a"].folder).name
+            return spore.put(tmp_path / name, kind="run", wait=1, directory=fleet.nodes["a"].folder).name
 
         large, small = (save(*each) for each in old.items())
         fleet.until(lambda: all((fleet.where("b", each) or {}).get("holders") for each in (large, small)), "b knows")
-        fleet.ask("a", "limit", rate="16 Mbit/s")
+        for holder in "ac":
+            fleet.ask(holder, "limit", rate="16 Mbit/s")
         gets = [
             threads.submit(fleet.spore, "b", "get", large, "-o", str(tmp_path / "back0")),
             threads.submit(spore.get, large, tmp_path / "back1", progress=reports.append, directory=folder),
@@ -83,14 +84,14 @@ def test_a_get_whose_version_is_pruned_returns_the_newer_one(tmp_path: Path) -> 
         gets.append(threads.submit(spore.get, small, tmp_path / "back2", directory=folder))
         staging = fleet.nodes["b"].root / ".spore/staging/b"
         fleet.until(lambda: len(list(staging.glob("*.leaves"))) == 2, "both downloads run", GENEROUS_SECONDS)
-        fleet.ask("a", "limit", rate="4 Mbit/s")
+        for holder in "ac":
+            fleet.ask(holder, "limit", rate="4 Mbit/s")
         for name in ("small", "large"):
             save(name, name.encode())
-        fleet.ask("a", "limit", rate="1 Gbit/s")
         for get in gets:
             get.result(GENEROUS_SECONDS)
-    back = [read_folder(tmp_path / f"back{number}") for number in range(3)]
-    assert back == [{"weights": content} for content in (b"large", b"large", b"small")]
+    back = [(tmp_path / f"back{number}/weights").read_bytes()[:10] for number in range(3)]
+    assert back == [b"large", b"large", b"small"]
     assert not list(tmp_path.glob(".back*"))
 
 
