@@ -381,6 +381,7 @@ class NodeCore:
             for pending in self.backlog.on_holding(holding):
                 self.outbound.plan(pending)
                 self.evacuation.on_more_copies(pending)
+        self.acceptance.on_retractions(h for h in concerned if not h.present)
         self.sync_requests.on_holdings(rows.holdings)
         self.root_peers.on_holdings(rows.holdings)
         self.retention.withdrawals.note(rows.holdings)

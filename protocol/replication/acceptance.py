@@ -492,6 +492,13 @@ class Acceptance:
         if not self.ctx.holds(record.digest) and not self.ctx.places(record.digest):
             self._report_loss(record.digest, "its file was removed or changed")
 
+    def on_retractions(self, holdings: Iterable[Holding]) -> None:
+        """Stop offering a version whose file the user removed, once its last remote copy is gone too."""
+        for digest in (holding.digest for holding in holdings if holding.node != self.ctx.node):
+            is_removed = any(pending.removed is not None for pending in self.backlog.of(digest))
+            if is_removed and not (self.backlog.has_bytes(digest) or self.backlog.copies_of(digest)):
+                self._report_loss(digest, "its file was removed or changed, and its only other copy is gone")
+
     def _report_replaced(self, replaced: Place | None) -> None:
         if replaced is not None:
             self._report_loss(replaced.digest, f"{replaced.path} was changed")

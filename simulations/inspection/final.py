@@ -276,8 +276,11 @@ class Verdict:
         """Whether a disk that still exists has held this content, and no user deleted it there.
 
         The origin deletes a rotated part once it is durable. Its disk does not count if faults destroyed those copies.
+        A disk that was restored from an older image does not count for a version that never had all its copies.
         """
         keeping = [n for n in sorted(self.oracle.stores) if not self.env.fleet.host(n).excluded]
+        if self.oracle.kept(record) < self.oracle.needed(record):
+            keeping = [n for n in keeping if record.digest not in self.oracle.forgotten.get(n, ())]
         stores, own = [self.oracle.stores[node] for node in keeping], self.oracle.written_on(record)
         destroyed = {store for _, store in self.oracle.destroyed.get(record.digest, ())} - {own}
         if ROTATED_MARK in record.meta and is_composite(record.name) and len(destroyed) >= self.oracle.needed(record):

@@ -108,6 +108,7 @@ def test_without_faults_records_spread_in_logarithmic_hops() -> None:
         pytest.param("swarm", None, 101881, id="the copy of a newly discovered origin is not a receipt"),
         pytest.param("swarm", None, 101913, id="a machine restored from an old image reuses no sequence number"),
         pytest.param("swarm", None, 200493, id="a pending file that a shared-root peer displaced is not lost"),
+        pytest.param("swarm", None, 201022, id="an overwritten file is not offered after its last copy is gone"),
         pytest.param("spot-storm", 61, 104, id="a file that its user deleted may be lost with its holders"),
         pytest.param("deletes", None, 2044, id="a second put that its restored machine lost is excused"),
         pytest.param("deletes", None, 3258, id="a WAL entry of another name does not guarantee the same content"),
