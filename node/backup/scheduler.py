@@ -166,8 +166,8 @@ class BackupScheduler:
             copier = StreamCopier(self.context, stream, target, asyncio.to_thread)
             try:
                 await copier.survey()
-                left += not await copier.upload()
-                await copier.prune()
+                uploaded, pruned = await copier.upload(), await copier.prune()
+                left += not (uploaded and pruned)
             except BucketError:  # another node deleted parts meanwhile
                 left += 1
             outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes

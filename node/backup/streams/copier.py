@@ -102,23 +102,29 @@ class StreamCopier:
         self._uploaded.add(key)
         self.size_bytes += size_bytes
 
-    async def prune(self, has_successor: bool = False) -> None:
-        """Delete retired snapshots and their parts. A deleted stream keeps its last snapshot, marked as removed."""
+    async def prune(self, has_successor: bool = False) -> bool:
+        """Delete retired snapshots and their parts. A deleted stream keeps its last snapshot, marked as removed.
+
+        Returns False if that mark must wait, because this node may still lack newer records of the stream.
+        """
         epochs, inventory = self._view.epochs(self.stream), self.archive.inventory
         documents = planning.surplus_documents(epochs, inventory, has_successor)
         parts = planning.surplus_parts(epochs, inventory, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)
-        if not (any(epoch.records for epoch in epochs.values()) or self._context.core.anti_entropy.is_catching_up()):
+        if not any(epoch.records for epoch in epochs.values()):
             for key in inventory.verified.keys() - documents:
                 is_replaced = planning.is_replaced(epochs, inventory.verified[key].index)
                 if planning.is_retired(epochs, inventory, key) and not is_replaced:
+                    if self._context.core.anti_entropy.is_catching_up():
+                        return False
                     await self._in_thread(partial(self.archive.mark_removed, key))
         kept = {
             key: each for key, each in inventory.verified.items() if not planning.is_retired(epochs, inventory, key)
         }
         if not (self._cleared or has_successor) and planning.whole_save(kept):
             await self._prune_predecessors()
+        return True
 
     async def _prune_predecessors(self) -> None:
         """Delete the retired steps of a multi-host checkpoint's series. Until now they were the backup's newest."""

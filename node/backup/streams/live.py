@@ -252,7 +252,8 @@ class BucketStreams:
             uploads.count(copier.files - files, copier.size_bytes - size_bytes)
         for item in (item for item in asked if not (item.url or item.replaced or retired_epoch(item.record.name))):
             item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
-        await copier.prune()
+        if not await copier.prune():
+            return False
         tracked.retirements -= retirements
         for key in retirements:
             uploads.cache.add(uploads.key, key)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -13,7 +15,8 @@ from hypothesis import strategies as st
 
 from node.backup.streams import planning
 from node.backup.streams.archive import StreamArchive
-from node.backup.streams.layout import DELETING, Snapshot, decode, folder_of, part_key
+from node.backup.streams.copier import StreamCopier
+from node.backup.streams.layout import DELETING, REMOVED, Snapshot, decode, folder_of, part_key
 from node.backup.streams.targets import Write
 from node.objectstore.values import BucketError, Info, InMemory, Source
 from node.workflows.adopt.streams import StreamAdoption
@@ -98,6 +101,18 @@ def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:
     assert pruned(archive, epochs(retirement=Retirement(3, through=2))) == [0, 1, 2, 3, 4]  # the backup has a later one
     assert pruned(archive, epochs(NEW, retirement=BY_WRITER)) == [1, 3, 4]
     assert pruned(archive, epochs(retirement=Retirement(5, through=4))) == [1, 3, 4]
+
+
+@pytest.mark.parametrize("catching_up", [False, True])
+def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(catching_up: bool) -> None:
+    stored(target := Memory(), NEW)
+    context = Mock()
+    context.core.streams.epochs.return_value = epochs(retirement=Retirement(5, through=4))
+    context.core.anti_entropy.is_catching_up.return_value = catching_up
+    copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
+    copier.archive.survey()
+    finished = asyncio.run(copier.prune())
+    assert finished is any(key.endswith(REMOVED) for key in target.contents) is (not catching_up)
 
 
 def test_a_part_without_a_snapshot_is_deleted_once_it_is_old_unless_a_document_is_unreadable() -> None:
