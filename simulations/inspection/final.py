@@ -279,12 +279,13 @@ class Verdict:
         A disk that was restored from an older image does not count for a version that never had all its copies.
         """
         keeping = [n for n in sorted(self.oracle.stores) if not self.env.fleet.host(n).excluded]
-        if self.oracle.kept(record) < self.oracle.needed(record):
-            keeping = [n for n in keeping if record.digest not in self.oracle.forgotten.get(n, ())]
         stores, own = [self.oracle.stores[node] for node in keeping], self.oracle.written_on(record)
         destroyed = {store for _, store in self.oracle.destroyed.get(record.digest, ())} - {own}
         if ROTATED_MARK in record.meta and is_composite(record.name) and len(destroyed) >= self.oracle.needed(record):
             stores = [store for store in stores if store is not own and store not in destroyed]
+        if self.oracle.kept(record) < self.oracle.needed(record):
+            restored = destroyed.intersection(self.oracle.stores[node] for node in self.oracle.were_set_back)
+            stores = [store for store in stores if store not in restored]
         return any(record.digest in s.held_since and record.digest not in s.by_user and not s.gone for s in stores)
 
     def _judge_name(self, name: str) -> None:
