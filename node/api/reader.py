@@ -17,7 +17,6 @@ from protocol.errors import Code, Reason, reason_of
 from protocol.names import called
 from protocol.values import Record
 from storage.blobstore.blobs import Blob, FileBlob, PartialBlob
-from storage.blobstore.direct_writes import chunk_buffer
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.partials import MARK_CHUNKS
 from storage.errors import BlobChangedError, StoreError
@@ -67,10 +66,8 @@ async def _open_begun(agent: Agent, record: Record) -> PartialBlob | None:
     """Open the staging files if they have the first chunk. Left open, they would count as a running download."""
 
     def opened() -> PartialBlob | None:
-        if (blob := agent.blobstore.open_partial(record.digest)) is None:
-            return None
-        blob.bypass_cache()  # each chunk is read only once, and filling the page cache costs more than reading the disk
-        if blob.covers(0, CHUNK_BYTES):
+        blob = agent.blobstore.open_partial(record.digest)
+        if blob is None or blob.covers(0, CHUNK_BYTES):
             return blob
         blob.close()
         return None
@@ -169,7 +166,7 @@ class Copy:
         """Yield the whole artifact, then close the copy. A chunk is valid only until the next one is requested."""
         total, loop = chunk_count(self._record.size), asyncio.get_running_loop()
         try:
-            buffers = [chunk_buffer() for _ in range(AHEAD_CHUNKS if total > 1 else 0)]
+            buffers = [memoryview(bytearray(CHUNK_BYTES)) for _ in range(AHEAD_CHUNKS if total > 1 else 0)]
             for index in range(total):
                 await self._drop_behind(index)
                 if index:  # the first chunk loads the chunk list, which one thread should do alone
@@ -181,7 +178,7 @@ class Copy:
                         yield chunk
                         continue
                     await self._settle()
-                yield await self._chunk(index, buffers[index % AHEAD_CHUNKS] if buffers else None)
+                yield await self._chunk(index)
         finally:
             self.close()
 
@@ -223,11 +220,11 @@ class Copy:
             self._download = None
             await self._replace(Reason(Code.UNAVAILABLE, "the download was removed before it was read; try again"))
 
-    async def _chunk(self, index: int, buffer: memoryview | None = None) -> bytes | memoryview:
+    async def _chunk(self, index: int) -> bytes | memoryview:
         await self._await_chunk(index)
         while True:
             try:
-                return await asyncio.to_thread(self._chunks.read, index, buffer)
+                return await asyncio.to_thread(self._chunks.read, index)
             except BlobChangedError as error:
                 await self._replace(reason_of(error))
             except StoreError as error:

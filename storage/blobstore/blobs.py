@@ -124,7 +124,6 @@ class PartialBlob:
 
     def __init__(self, partial: ChunkedPartial) -> None:
         self._partial = partial
-        self._is_direct = False
 
     @property
     def size(self) -> int:
@@ -140,16 +139,8 @@ class PartialBlob:
         chunks = ChunkRange(first // CHUNK_BYTES, -(-end // CHUNK_BYTES) - first // CHUNK_BYTES)
         return first < end and not self._partial.lacking(chunks)
 
-    def bypass_cache(self) -> None:
-        """Use direct I/O for the rest of the download, and for this reader's reads of whole chunks."""
-        self._is_direct = True
-        with suppress(OSError):  # an optimization
-            self._partial.write_directly()
-
     def read_into(self, view: memoryview, offset: int) -> int:
         try:
-            if self._is_direct and self._partial.staged.read_directly(view, offset):
-                return len(view)
             return self._partial.staged.read_into(view[: max(0, self.size - offset)], offset)
         except OSError as error:
             raise failure(error, f"read {self._partial.record.name} in staging") from error

@@ -1,4 +1,4 @@
-"""Writes chunks with O_DIRECT, for replicas that will not be read soon and for the downloads of `get`.
+"""Writes chunks with O_DIRECT, for replicas that will not be read soon.
 
 The disk reads each chunk from the buffer in which it was verified. This avoids page-cache copies and lock contention,
 and does not evict a trainer's cached data. The file is still synced as usual. open(2) lists O_DIRECT's constraints.
@@ -11,7 +11,6 @@ import mmap
 import os
 import resource
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,14 +36,14 @@ def _is_spare(fd: int) -> bool:
 class DirectWrites:
     """Direct writes to one file, between `begin` and `end`. Thread-safe.
 
-    Call `end` before any read other than `read`: readahead could cache blocks that are still being written.
+    Call `end` before reading the file: readahead could cache blocks that are still being written.
     """
 
     def __init__(self, files: FileLayer) -> None:
         self._files = files
         self._changed = threading.Condition()
         self._fd = -1
-        self._running = 0  # reads and writes
+        self._writing = 0
         self._ended = False
 
     def begin(self, path: Path, fd: int) -> None:
@@ -53,46 +52,36 @@ class DirectWrites:
             if self._ended or self._fd >= 0 or not hasattr(os, "O_DIRECT"):
                 return
             try:
-                self._fd = self._files.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_DIRECT)
+                self._fd = self._files.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_DIRECT)
                 suited = os.path.sameopenfile(self._fd, fd) and file_system_of(fd) in SUITED and _is_spare(self._fd)
             except OSError:
                 suited = False
             if not suited:
                 self.end()
 
-    @property
-    def is_enabled(self) -> bool:
-        return not self._ended and self._fd >= 0
-
     def write(self, chunk: Bytes, offset: int) -> bool:
         """Write a chunk; False if the caller must use a buffered write. Raises OSError."""
-        return self._transfer(len(chunk), lambda: self._files.pwrite(self._fd, chunk, offset))
-
-    def read(self, view: memoryview, offset: int) -> bool:
-        """Read a chunk that is not being written; False if the caller must use a buffered read. Raises OSError."""
-        return self._transfer(len(view), lambda: os.preadv(self._fd, [view], offset))
-
-    def _transfer(self, size: int, call: Callable[[], int]) -> bool:
         with self._changed:
-            if not self.is_enabled or size != CHUNK_BYTES:
+            if self._ended or self._fd < 0 or len(chunk) != CHUNK_BYTES:
                 return False
-            self._running += 1
+            self._writing += 1
         try:
-            return call() == size
+            self._files.pwrite(self._fd, chunk, offset)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
             return False  # the buffer is not aligned
         finally:
             with self._changed:
-                self._running -= 1
+                self._writing -= 1
                 self._changed.notify_all()
+        return True
 
     def end(self) -> None:
-        """Wait for the direct reads and writes in progress, and disable further ones."""
+        """Wait for the direct writes in progress, and disable further ones."""
         with self._changed:
             self._ended = True
-            self._changed.wait_for(lambda: not self._running)
+            self._changed.wait_for(lambda: not self._writing)
             fd, self._fd = self._fd, -1
             if fd >= 0:
                 with suppress(OSError):  # the sync on the other descriptor reports a failed write

@@ -167,12 +167,8 @@ class ChunkedPartial:
         """
         is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
         if not is_read:
-            self.write_directly()
+            self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
             self._cached = self._cached or deque()
-
-    def write_directly(self) -> None:
-        """Use direct I/O for the large staging files, until they are read through the page cache."""
-        self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
 
     def missing(self) -> tuple[ChunkRange, ...]:
         with self._changed:

@@ -146,11 +146,6 @@ class StagedBytes:
             done += count
         return done
 
-    def read_directly(self, view: memoryview, offset: int) -> bool:
-        """Read a whole chunk without ending direct I/O. Return False if the caller must use `read_into`."""
-        fd, at, left = self._locate(offset)
-        return len(view) <= left and self._direct[fd].read(view, at)
-
     def sync(self, data_only: bool, chunks: Collection[int] | None = None) -> None:
         """Sync the files that contain these chunks, or all files."""
         for fd in sorted({self._locate(index * CHUNK_BYTES)[0] for index in chunks}) if chunks else self._fds:

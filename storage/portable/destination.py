@@ -10,13 +10,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO, Union
+from typing import Any, Union
 
 from .errors import DamagedError, DestinationError
 from .sqlite_files import SIDECARS, SQLITE_MAGIC
 
 Block = Union[bytes, bytearray, memoryview]
-Fill = Callable[[BinaryIO, Iterable[Block]], None]  # writes the content of a new, empty file
 HOLE_BYTES_MIN = 4096  # a shorter run of zeros saves no disk block
 WRITE_BACK_BYTES = 16 << 20
 
@@ -41,29 +40,19 @@ def verified(blocks: Iterable[Block], header: dict[str, Any], hasher: Any) -> It
         )
 
 
-def is_hole(block: Block) -> bool:
-    """Return whether a block has only zeros, and is long enough to be left out of a file."""
-    return len(block) >= HOLE_BYTES_MIN and not any(block[:64]) and bytes(len(block)).startswith(block)
-
-
-def fill_cached(file: BinaryIO, blocks: Iterable[Block]) -> None:
-    """Write through the page cache, with holes for blocks of zeros."""
-    written = started = 0
-    for block in blocks:
-        written += len(block)
-        if is_hole(block):
-            file.truncate(file.seek(len(block), os.SEEK_CUR))
-        else:
-            file.write(block)
-        if written - started >= WRITE_BACK_BYTES:
-            _start_write_back(file.fileno(), started, written - started)
-            started = written
-
-
-def write_file(path: Path, blocks: Iterable[Block], mode: int, *, sync: bool = False, fill: Fill = fill_cached) -> None:
-    """Create a file. The mode loses special bits, and the owner can always read."""
+def write_file(path: Path, blocks: Iterable[Block], mode: int, *, sync: bool = False) -> None:
+    """Create a file, with holes for blocks of zeros. The mode loses special bits, and the owner can always read."""
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, mode & 0o777 | 0o400)) as file:
-        fill(file, blocks)
+        written = started = 0
+        for block in blocks:
+            written += len(block)
+            if len(block) >= HOLE_BYTES_MIN and bytes(len(block)).startswith(block):
+                file.truncate(file.seek(len(block), os.SEEK_CUR))
+            else:
+                file.write(block)
+            if written - started >= WRITE_BACK_BYTES:
+                _start_write_back(file.fileno(), started, written - started)
+                started = written
         if sync:
             file.flush()
             os.fsync(file.fileno())
@@ -80,9 +69,7 @@ def _start_write_back(descriptor: int, offset: int, size: int) -> None:
             os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
 
 
-def save_file(
-    target: Path, blocks: Iterator[Block], mode: int, *, any_sidecar: bool = False, fill: Fill = fill_cached
-) -> None:
+def save_file(target: Path, blocks: Iterator[Block], mode: int, *, any_sidecar: bool = False) -> None:
     """Create or replace a regular file.
 
     Raises DestinationError if the target is anything else, or has an SQLite log that is in use or would be applied to
@@ -100,7 +87,7 @@ def save_file(
     _require_replaceable(target, is_database, any_sidecar)
     temp_file = _temp_name(target)
     try:
-        write_file(temp_file, checked(), mode, sync=True, fill=fill)
+        write_file(temp_file, checked(), mode, sync=True)
         _require_replaceable(target, is_database, any_sidecar)  # a program may have opened the old database meanwhile
         _commit(temp_file, target)
     finally:

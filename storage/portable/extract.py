@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import IO, cast
 
-from .destination import Block, Fill, fill_cached, write_file
+from .destination import Block, write_file
 from .errors import ArchiveError
 from .headers import Entry
 from .tar_format import problem_of
@@ -19,24 +19,21 @@ READ_BYTES = 1 << 20
 
 def extract_stream(stream: IO[bytes], folder: Path) -> int:
     """Extract an archive, compressed or not, into an empty directory. Return the number of files."""
-    return _extract(stream, "r|*", folder, lambda size: fill_cached)
+    return _extract(stream, "r|*", folder)
 
 
-def extract_blocks(
-    blocks: Iterator[Block], folder: Path, fill_for: Callable[[int], Fill] = lambda size: fill_cached
-) -> int:
+def extract_blocks(blocks: Iterator[Block], folder: Path) -> int:
     """Extract an uncompressed archive into an empty directory, without copying the blocks in memory.
 
-    Consumes all blocks, because a download is verified after its last one. `fill_for` chooses how to write a
-    file of a given size. Returns the number of files.
+    Consumes all blocks, because a download is verified after its last one. Returns the number of files.
     """
-    files = _extract(_BlockReader(blocks), "r:", folder, fill_for)
+    files = _extract(_BlockReader(blocks), "r:", folder)
     for _ in blocks:
         pass
     return files
 
 
-def _extract(source: IO[bytes] | _BlockReader, mode: str, folder: Path, fill_for: Callable[[int], Fill]) -> int:
+def _extract(source: IO[bytes] | _BlockReader, mode: str, folder: Path) -> int:
     files, links = 0, []
     try:
         with tarfile.open(None, mode, source, tarinfo=_Member) as archive:  # type: ignore[call-overload]
@@ -54,7 +51,7 @@ def _extract(source: IO[bytes] | _BlockReader, mode: str, folder: Path, fill_for
                 elif member.islnk():
                     os.link(_hard_link_source(folder, member), path)
                 elif isinstance(source, _BlockReader) and not member.issparse():
-                    write_file(path, source.pieces(member.size), member.mode, fill=fill_for(member.size))
+                    write_file(path, source.pieces(member.size), member.mode)
                 else:
                     content = cast("IO[bytes]", archive.extractfile(member))
                     write_file(path, iter(partial(content.read, READ_BYTES), b""), member.mode)

@@ -9,7 +9,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "reads a file through the page cache during direct writes",
         "storage/blobstore/direct_writes.py",
-        "            self._changed.wait_for(lambda: not self._running)\n",
+        "            self._changed.wait_for(lambda: not self._writing)\n",
         "",
         "-x tests/storage/test_direct_writes.py",
     ),

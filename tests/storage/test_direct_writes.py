@@ -140,36 +140,6 @@ def test_a_reader_waits_for_the_current_write_and_ends_direct_writes(tmp_path: P
     assert (published(bench, partial), files.direct) == (CONTENT, [0, 1])
 
 
-def test_a_reader_that_bypasses_the_cache_ends_direct_writes_only_with_an_odd_read(
-    tmp_path: Path, files: Noting
-) -> None:
-    bench, view = Bench(tmp_path, files), chunk_buffer()
-    assert bench.blobstore.reserve(1, [OfferItem(RECORD)]).refused == ("",)
-    partial, blob = bench.blobstore.partial(RECORD), bench.blobstore.open_partial(RECORD.digest)
-    assert blob is not None
-    partial.set_leaves(hashed(CONTENT)[2])
-    write(partial, 0)
-    blob.bypass_cache()
-    for index in range(3):
-        write(partial, index)
-        assert view[: blob.read_into(view, index * CHUNK_BYTES)] == CHUNKS[index]
-    write(partial, 4)
-    assert view[: blob.read_into(view, 4 * CHUNK_BYTES)] == CHUNKS[4]
-    write(partial, 3)
-    blob.close()
-    assert (published(bench, partial), files.direct) == (CONTENT, [1, 2])
-
-
-def test_a_short_direct_read_is_not_taken_for_a_whole_chunk(tmp_path: Path, files: Noting) -> None:
-    """Publishing a directory truncates its large staging files while a `get` may still read them."""
-    (path := tmp_path / "part").write_bytes(CHUNKS[0][:4096])
-    direct = DirectWrites(files)
-    with path.open("rb") as file:
-        direct.begin(path, file.fileno())
-    assert (direct.is_enabled, direct.read(chunk_buffer(), 0)) == (True, False)
-    direct.end()
-
-
 def test_copying_from_the_file_counts_as_reading(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
     partial, kit, order = spared(bench), Mock(blobstore=bench.blobstore), Mock(record=RECORD)

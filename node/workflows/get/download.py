@@ -16,13 +16,12 @@ from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, C
 from node.render.text import plain
 from node.workflows.progress import Position, ProgressLine
 from protocol.errors import Code, code_of
-from storage.portable.destination import Block, Fill, fill_cached, new_folder, save_file, verified, write_file
+from storage.portable.destination import Block, new_folder, save_file, verified, write_file
 from storage.portable.errors import DamagedError, DestinationError, FileError
 
 FAILOVER_SECONDS = 60.0  # the cluster declares a node dead well within this time
 RETRY_SECONDS = 1.0
 RESTARTS_MAX = 3  # a writer may replace versions faster than they can be downloaded
-DIRECT_BYTES_MIN = 64 << 20  # smaller files are faster through the page cache
 
 Asked = TypeVar("Asked")
 Download = Callable[[Asked, str | None, Path], tuple[dict[str, Any], Path]]
@@ -127,7 +126,7 @@ def _save(incoming: _Incoming, output: str | None) -> tuple[dict[str, Any], Path
         elif header.get("folder"):
             result["files"] = _save_folder(incoming, target)
         else:
-            save_file(target, incoming.blocks(), header["mode"], fill=_fill_for(header["size"]))
+            save_file(target, incoming.blocks(), header["mode"])
     return result, target
 
 
@@ -136,7 +135,7 @@ def _save_folder(incoming: _Incoming, target: Path) -> int:
     from storage.portable.extract import extract_blocks
 
     with new_folder(target, _sync_tree) as folder:
-        return extract_blocks(incoming.blocks(), folder, _fill_for)
+        return extract_blocks(incoming.blocks(), folder)
 
 
 def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
@@ -162,17 +161,9 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
             if incoming.header.get("folder"):
                 files += _save_folder(incoming, path)
             else:
-                write_file(path, incoming.blocks(), incoming.header["mode"], fill=_fill_for(incoming.header["size"]))
+                write_file(path, incoming.blocks(), incoming.header["mode"])
                 files += 1
     return {"files": files, "size": size}
-
-
-def _fill_for(size: int) -> Fill:
-    if size < DIRECT_BYTES_MIN:
-        return fill_cached
-    from node.workflows.get.direct_output import fill_directly
-
-    return fill_directly
 
 
 def _sync_tree(folder: Path) -> None:
