@@ -100,7 +100,7 @@ class Fetcher:
             partial.fill()
             self._runs.extend(split_runs(partial.missing()))
             self._meter.bytes_done = self._record.size - payload_bytes(self._record.size, self._runs)
-            while self._runs and self._sources and not self._disk_error:
+            while self._runs and self._sources and not (self._disk_error or partial.complete):
                 self._round(partial)
             return "" if partial.complete else self._disk_error or self._why_not()
 

@@ -2,8 +2,10 @@
 
 import pytest
 
+from node.bulk import fetcher as bulk
 from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError
+from protocol.chunks import CHUNK_BYTES
 from storage.blobstore.partials import ChunkedPartial
 from tests.support.bulk_world import World
 from tests.support.transports import CONTENT, Fetcher
@@ -22,6 +24,26 @@ def test_a_download_that_is_cancelled_after_its_last_chunk_has_arrived(
 
     record, fetcher = world.node("a").blobs.hold(CONTENT), Fetcher(world.node("b"))
     monkeypatch.setattr(ChunkedPartial, "write_chunk", written)
+    with pytest.raises(StreamBrokenError):
+        fetcher.fetch(record, "a", job=job)
+    assert fetcher.by(record) == [("p2p_http", True)]
+
+
+def test_a_cancelled_download_ends_if_another_transfer_has_completed_its_file(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, rounds, run_round = Job(), [], bulk.Fetcher._round
+
+    def overtaken(self: bulk.Fetcher, partial: ChunkedPartial) -> None:
+        rounds.append(partial.complete)
+        assert rounds == [False]
+        for index, start in enumerate(range(0, len(CONTENT), CHUNK_BYTES)):
+            partial.write_chunk(index, CONTENT[start : start + CHUNK_BYTES])
+        job.cancel("nobody wants it any more")
+        run_round(self, partial)
+
+    record, fetcher = world.node("a").blobs.hold(CONTENT), Fetcher(world.node("b"))
+    monkeypatch.setattr(bulk.Fetcher, "_round", overtaken)
     with pytest.raises(StreamBrokenError):
         fetcher.fetch(record, "a", job=job)
     assert fetcher.by(record) == [("p2p_http", True)]
