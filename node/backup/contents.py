@@ -90,7 +90,7 @@ def _use_local(
 ) -> list[T]:
     """Return the result of `use` in a list, which is empty if the content is not local."""
     blobstore = context.blobstore
-    blob = blobstore.open_blob(record.digest) or blobstore.open_staged(record)
+    blob = blobstore.open_stored_or_staged(record)
     if blob is None:
         return []
     with closing(blob):

@@ -120,7 +120,7 @@ class SnapshotParts:
         for attempt in range(ATTEMPTS):
             if self._closed:
                 break
-            if (blob := self._blobstore.open_blob(record.digest) or self._blobstore.open_staged(record)) is None:
+            if (blob := self._blobstore.open_stored_or_staged(record)) is None:
                 time.sleep(PAUSE_SECONDS * bool(attempt))
                 self._await_download(record)
                 continue

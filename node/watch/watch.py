@@ -307,7 +307,7 @@ class Watch:
         if blob is None:
             wanting = asyncio.wait_for(context.want(record), LOAD_SECONDS)
             why = asyncio.run_coroutine_threadsafe(wanting, context.loop).result()
-            blob = context.blobstore.open_blob(digest) or context.blobstore.open_staged(record)
+            blob = context.blobstore.open_stored_or_staged(record)
             if blob is None:
                 raise InvalidSnapshotError(why or "a part was removed before it was read")
         try:

@@ -186,7 +186,7 @@ class BlobStore:
 
     def archive_file(self, record: Record) -> Path | None:
         """Write a stored directory artifact to a temp file, which the caller deletes; None if it is not stored."""
-        blob = self.open_blob(record.digest) or self.open_staged(record)
+        blob = self.open_stored_or_staged(record)
         if blob is None:
             return None
         with closing(blob):
@@ -208,9 +208,16 @@ class BlobStore:
             return self.open_partial(record.digest)
         path = self._staging.path(record.digest)
         with storage_errors(f"open {record.name}"):
-            fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+            try:
+                fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+            except FileNotFoundError:  # another thread has just published or forgotten it
+                return None
             stamp = signature_of(self._files.fstat(fd))
         return FileBlob(self._files, fd, place_of(str(path), record.digest, stamp), stamp, lambda place, why: None)
+
+    def open_stored_or_staged(self, record: Record) -> Blob | None:
+        """Open an artifact that may be published at any moment, which moves it from staging to the store."""
+        return self.open_blob(record.digest) or self.open_staged(record) or self.open_blob(record.digest)
 
     def forget_staged(self, record: Record) -> None:
         """Delete a small artifact from staging after a `get`. A large one stays cached, within the staging limit."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,10 +15,11 @@ from hypothesis import strategies as st
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import ChunkRange, OfferItem, Record
+from storage.blobstore.blobs import whole
 from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.partials import MARK_CHUNKS
-from storage.blobstore.staging import NOTHING_MISSING, QUIET_SECONDS, STALE_SECONDS
+from storage.blobstore.staging import NOTHING_MISSING, QUIET_SECONDS, STALE_SECONDS, Staging
 from storage.errors import NotReservedError, StorageFailedError, WrongBytesError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, Manifest, chunks_of, hashed, record_of, some_bytes
@@ -377,6 +379,24 @@ def test_a_pinned_private_copy_is_not_an_orphan(tmp_path: Path, monkeypatch: pyt
     digest = bench.blobstore.accept_bytes(BIG).digest
     assert bench.blobstore.sweep(keep=()) == 0
     assert bench.read(digest) == BIG
+
+
+@pytest.mark.parametrize("content", [b"small", BIG], ids=["small", "large"])
+def test_an_artifact_that_is_published_while_it_is_opened_in_staging_is_read_from_the_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
+) -> None:
+    bench, here = Bench(tmp_path), Staging.here
+    record = bench.arrive(content, record_of(content))
+
+    def then_published(staging: Staging, asked: Record) -> bool:
+        monkeypatch.undo()
+        return here(staging, asked) and bench.publish(record).done
+
+    monkeypatch.setattr(Staging, "here", then_published)
+    blob = bench.blobstore.open_stored_or_staged(record)
+    assert blob is not None
+    with closing(blob):
+        assert (whole(blob), bench.staged()) == (content, [])
 
 
 def test_a_small_artifact_that_was_only_fetched_is_forgotten_when_the_get_ends(tmp_path: Path) -> None:

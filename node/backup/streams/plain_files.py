@@ -98,7 +98,7 @@ async def assembled(context: AgentContext, index: Record) -> AsyncIterator[Plain
 
 
 def _open_fetched(context: AgentContext, record: Record) -> Blob | None:
-    blob = context.blobstore.open_blob(record.digest) or context.blobstore.open_staged(record)
+    blob = context.blobstore.open_stored_or_staged(record)
     context.blobstore.forget_staged(record)
     return blob
 
