@@ -83,9 +83,7 @@ class SafetyHandler:
             return newest_of(self.agent, record_name(self.agent.manifest, called(name))), late
         except ApiError:
             if late:
-                raise ApiError(
-                    "; ".join(f"{what} {why}" for what, why in late.items()), code=late_reason(late).code
-                ) from None
+                raise ApiError(late_reason(late)) from None
             raise
 
     async def flush(self, deadline_seconds: float) -> r.Flush:
