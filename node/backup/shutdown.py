@@ -38,7 +38,7 @@ class FinalUploads:
         self._context, self._buckets = context, buckets
         self._asked: set[tuple[str, RecordKey]] = set()
         self._stack = ExitStack()
-        self._samples: list[tuple[Uploads, Item]] = []
+        self._checks: list[tuple[Uploads, Item]] = []  # samples and removal markers
         self._at_risk: tuple[float, list[Record]] = (0.0, [])  # cache: expiry time and records
 
     def at_risk(self) -> list[Record]:
@@ -56,6 +56,8 @@ class FinalUploads:
         task = asyncio.create_task(self._hurry(machine_goes))
         with self._stack:
             self._recheck_samples()
+            if machine_goes or self._context.core.backlog.is_alone:
+                self._mark_deleted_streams()
             try:
                 yield
             finally:
@@ -72,7 +74,7 @@ class FinalUploads:
             return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in backlog.open)
 
         await self._buckets.recorded(until - self._context.loop.time())
-        while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples):
+        while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._checks):
             if self._context.loop.time() >= until:
                 break
             await asyncio.sleep(POLL_SECONDS)
@@ -103,7 +105,13 @@ class FinalUploads:
         for uploads in self._buckets.each.values():
             relied = filter(uploads.has, (pending.record for pending in self._context.core.backlog.own_open()))
             first = islice(filter(uploads.is_newest, relied), 1)
-            self._samples += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
+            self._checks += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
+
+    def _mark_deleted_streams(self) -> None:
+        """Write the pending removal markers now, or the next `adopt` would restore those streams."""
+        for uploads in (each for each in self._buckets.each.values() if each.live):
+            own = (record for record in uploads.streams.deletions() if record.origin == self._context.node)
+            self._checks += [(uploads, item) for item in self._stack.enter_context(uploads.asking(own))]
 
     async def _hurry(self, machine_goes: bool) -> None:
         backlog = self._context.core.backlog

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from tests.e2e.test_buckets import ALONE, LONG, MIB, fleet_with, readable
 from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.gates import error
+from tests.support.gates import Asked, Reply, error
 from tests.support.live_files import dump_of, program
 from tests.support.sshd import sshd_in
 from tests.support.trees import contents, write
@@ -54,9 +55,18 @@ def restores(fleet: LocalFleet, node: str, original: Path, target: Path) -> None
     assert contents(target) == contents(original)
 
 
+def keys_of(store: Store, url: str) -> list[str]:
+    return [each["Key"] for each in store.sdk.list_objects_v2(Bucket=url.split("/")[2]).get("Contents", ())]
+
+
 def has_key(store: Store, url: str, ending: str) -> bool:
-    listed = store.sdk.list_objects_v2(Bucket=url.split("/")[2]).get("Contents", ())
-    return any(each["Key"].endswith(ending) for each in listed)
+    return any(key.endswith(ending) for key in keys_of(store, url))
+
+
+def is_marked(store: Store, url: str) -> bool:
+    """Whether the bucket has snapshots, and a removal marker for each."""
+    keys = keys_of(store, url)
+    return {f"{key}.removed" in keys for key in keys if key.endswith(".gz")} == {True}
 
 
 def has_part(store: Store, url: str, content: bytes) -> bool:
@@ -112,6 +122,27 @@ def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path:
         assert "1 artifact skipped: live nodes have them" in fleet.spore("x", "adopt", url).stdout
 
 
+def test_the_final_flush_marks_a_stream_that_was_just_deleted(store: Store, tmp_path: Path) -> None:
+    url = store.new_bucket()
+    write(tmp_path / "run/state.dat", b"state")
+
+    def slowly(asked: Asked, answer: Callable[[], Reply]) -> Reply:
+        time.sleep(2)  # longer than an agent without work takes to exit
+        return answer()
+
+    with fleet_with(store, {"url": url}, ALONE, flush_seconds=GENEROUS_SECONDS) as fleet:
+        write(fleet.nodes["a"].root / "models/first.pth", b"the final flush rechecks this one, and not the stream")
+        fleet.spore("a", "safe", "--deadline", LONG)
+        fleet.ask("a", "watch", path=str(tmp_path / "run"), name="run")
+        assert fleet.ask("a", "snapshot", name="run", timeout_seconds=GENEROUS_SECONDS)["durable"]
+        fleet.spore("a", "unwatch", "run")
+        store.gate.fail(1, slowly, lambda asked: "streams" in asked.query.get("prefix", ""))
+        fleet.spore("a", "rm", "watch/run", "--yes")
+        signalled(fleet, "a", signal.SIGTERM)
+        assert fleet.wait_end("a") == 0, lines(fleet, "a")[-10:]
+        assert is_marked(store, url)
+
+
 def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(
     store: Store, tmp_path: Path
 ) -> None:
@@ -132,7 +163,7 @@ def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_d
             fleet.until(lambda: has_part(store, url, state), "the bucket has the save too", GENEROUS_SECONDS)
             fleet.spore("x", "unwatch", "run")
             fleet.spore("x", "rm", "watch/run", "--yes")
-            fleet.until(lambda: has_key(store, url, ".removed"), "marked", GENEROUS_SECONDS)
+            fleet.until(lambda: is_marked(store, url), "it is marked", GENEROUS_SECONDS)
     assert {path.name for path in there.iterdir()} == {".spore", ".spore-verified"}
     assert (there / ".spore-verified").read_text() == ""
 

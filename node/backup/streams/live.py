@@ -138,6 +138,15 @@ class BucketStreams:
         """Return, for each stream that awaits or runs a pass, the size of its newest record."""
         return [each.newest.size if each.newest else 0 for each in self._streams.values() if each.running]
 
+    def deletions(self) -> list[Record]:
+        """Return a retirement of each deleted stream that may lack its removal marker."""
+        deleted = filter(self._is_deleted, self._streams.values())
+        return [*filter(None, (self._context.manifest.record(max(each.retirements)) for each in deleted))]
+
+    def _is_deleted(self, tracked: Tracked) -> bool:
+        """Whether a stream has no snapshot left, and a pass has yet to apply that to the bucket."""
+        return bool(tracked.retirements) and not self._context.core.streams.snapshots(tracked.name)
+
     def forget(self) -> None:
         for tracked in self._streams.values():
             tracked.verified, tracked.loose = None, set()
@@ -197,6 +206,8 @@ class BucketStreams:
         settled = first.key not in core.backlog.open or not core.backlog.pool_of(first).enough
         due = Due("", uploaders, time.monotonic() - since, own, settled)
         step = backup.step(node, due, self._uploads.uploader_set.attempts, int(time.time()))
+        if step is Step.FORGET and tracked.copier and tracked.copier.files and self._is_deleted(tracked):
+            return Step.UPLOAD  # its upload may have followed the marker, and the other nodes do not check again
         if step is Step.UPLOAD and uploaders[:1] != [node]:
             return Step.LOOK
         return Step.WAIT if step is Step.LOOK else step
@@ -237,7 +248,8 @@ class BucketStreams:
         inventory = await copier.survey()
         self._reconcile(tracked, asked)
         stored = [each.index.order for each in inventory.verified.values()]
-        if step is Step.LOOK and not retired_epoch(first.name) and stored and first.order <= max(stored):
+        has_first = not retired_epoch(first.name) and bool(stored) and first.order <= max(stored)
+        if step is Step.LOOK and has_first and not self._is_deleted(tracked):
             tracked.retirements -= retirements
             return True
         if uploads.live and tracked.newest is not None and plain_files.is_large(tracked.newest):
