@@ -111,7 +111,7 @@ def test_new_weights_wait_for_open_data_files_but_not_for_an_open_log() -> None:
             assert not_safe(fleet) == [path]
 
 
-def test_the_newest_checkpoint_survives_a_pause_a_rename_and_a_copy(fleet: LocalFleet) -> None:
+def test_the_newest_checkpoint_survives_a_pause_a_rename_and_a_copy(fleet: LocalFleet, tmp_path: Path) -> None:
     top, process = fleet.nodes["a"].root / "checkpoints", fleet.nodes["a"].process
     assert process is not None
 
@@ -127,6 +127,11 @@ def test_the_newest_checkpoint_survives_a_pause_a_rename_and_a_copy(fleet: Local
                 os.utime(file, (0, time.time() - age_seconds))
     finally:
         process.send_signal(signal.SIGCONT)
+    assert newest("paused").endswith("/checkpoint-0")
+    late = write_folder(tmp_path / "late", FILES | {"trainer_state.json": b'{"global_step": 8000}'})
+    for file in late.iterdir():
+        os.utime(file, (0, time.time() - 400))
+    shutil.move(late, top / "paused/checkpoint-8000")  # the three above were ingested in any order, but this is last
     assert newest("paused").endswith("/checkpoint-0")
     (top / "paused").rename(top / "renamed")
     assert newest("renamed").endswith("/checkpoint-0")
