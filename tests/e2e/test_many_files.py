@@ -221,6 +221,7 @@ def test_a_guest_reads_a_snapshot_and_a_root_that_becomes_shared_gets_archives(t
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("kept", [1, 4])
 def test_acknowledged_snapshots_survive_kills_at_random_moments(tmp_path: Path, kept: int) -> None:
     rounds, seed = int(os.environ.get("DIRECTORY_KILLS", "60")), int(os.environ.get("SEED", "1"))
