@@ -95,9 +95,11 @@ def test_commits_in_exclusive_mode_that_leave_the_change_counter_are_found(
         source.poll()
 
     if in_lap:
+        time.sleep(2 * TICK_NS / 1e9)
+        bench.check()
         with source.watched():
             source.poll()
-            bench.copy.snapshot()
+            bench.check(laps=False)  # a lap would end the watch
             series()
     else:
         series()
