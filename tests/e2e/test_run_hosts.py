@@ -102,6 +102,7 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: Loca
 
 def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_writes(hosts: list[Machine]) -> None:
     own = [{"step-1/state.pt": saved(host)} for host in range(2)]
+    own[1] = {"step-0/state.pt": saved(3)} | own[1]  # no restore overwrites this one on the machine that changes ranks
     saves(hosts, "own", [own[0] | {"step-2/state.pt": saved(2)}, own[1]])
     saves(hosts[::-1], "own", [{}, {}])  # the machines swap their ranks
     assert [files_of(machine) for machine in hosts[::-1]] == own
