@@ -10,4 +10,5 @@ DOUBLINGS_MAX = 32  # reaches every cap in use, and keeps a long run of failures
 def backoff(first: Duration, cap: Duration, doublings: int) -> Duration:
     """Return `first` doubled `doublings` times, at most `cap`. The caller chooses the unit and adds any jitter."""
     doubled: Any = first * (1 << min(doublings, DOUBLINGS_MAX))  # mypyc takes the product for `int | float`
-    return cap if doubled > cap else doubled
+    capped: Duration = cap if doubled > cap else doubled
+    return capped

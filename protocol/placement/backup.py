@@ -194,7 +194,7 @@ def stream_uploaders(
     about = blake2b(stream.encode(), digest_size=32).digest()
 
     def order(each: Uploader) -> tuple[bool, tuple[float, bool], bool, bytes]:
-        return each.node not in (*holders, origin), each.rank, each.node == origin, weight(about, each.node)
+        return each.node not in {*holders, origin}, each.rank, each.node == origin, weight(about, each.node)
 
     return [each.node for each in sorted(able, key=order)[:UPLOADERS]]
 

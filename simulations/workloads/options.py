@@ -341,7 +341,7 @@ def _with_partition(options: Options) -> Options:
 
 def _with_absence(options: Options) -> Options:
     """Months pass after the workload, so that incomplete snapshots and retirements expire."""
-    weights = tuple((kind, weight) for kind, weight in options.weights if kind not in ("vanish", *STORE_FAULTS))
+    weights = tuple((kind, weight) for kind, weight in options.weights if kind not in {"vanish", *STORE_FAULTS})
     shape = replace(options.shape, expire_seconds=0)
     return replace(options, absence=True, storm=False, commands=0, weights=weights, shape=shape)
 

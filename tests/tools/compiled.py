@@ -18,6 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 COMPILED = ROOT / "build" / "compiled"
 PACKAGES = ("protocol", "simulations", "storage", "node", "tests")  # the first two are compiled
+INTERPRETED = {"protocol/errors.py"}  # mypyc cannot compile a subclass of `str`
 OUTPUT = COMPILED / "compiler.txt"
 
 
@@ -26,7 +27,7 @@ def compile_here() -> None:
     from mypyc.build import mypycify
     from setuptools import setup
 
-    modules = sorted(str(path) for package in PACKAGES[:2] for path in Path(package).rglob("*.py"))
+    modules = sorted({str(path) for package in PACKAGES[:2] for path in Path(package).rglob("*.py")} - INTERPRETED)
     extensions = mypycify(
         ["--explicit-package-bases", "--ignore-missing-imports", *modules],
         opt_level="1",  # level 2 took eight minutes for the protocol alone
