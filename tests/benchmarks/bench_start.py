@@ -25,7 +25,7 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from tests.support.agents import running
 from tests.support.paths import ROOT
-from tests.support.released import LATEST, PACKAGES, unpacked
+from tests.support.released import BEFORE_STREAMS, PACKAGES, unpacked
 
 SPORE = [sys.executable, "-m", "node.cli"]
 
@@ -80,7 +80,7 @@ def main() -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, **starters}
     seconds: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as name, running(hosts, only=("a", "b")) as fleet:
-        codes = {"old": unpacked(Path(name, "released"), commit=LATEST), "new": ROOT}
+        codes = {"old": unpacked(Path(name, "released"), commit=BEFORE_STREAMS), "new": ROOT}
         for package in (code / package for code in codes.values() for package in PACKAGES):
             compileall.compile_dir(package, quiet=1)  # as an installation does
         for node in starters:

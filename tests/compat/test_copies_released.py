@@ -16,7 +16,7 @@ pytestmark = pytest.mark.processes
 
 
 def test_a_half_upgraded_fleet_transfers_and_mirrors(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=released.LATEST)
+    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=released.BEFORE_STREAMS)
     data = tmp_path / "data"
     with s3_store() as store:
         url = store.new_bucket()

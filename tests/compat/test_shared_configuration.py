@@ -14,7 +14,7 @@ from tests.support.command_line import spore
 
 
 def test_a_half_upgraded_fleet_keeps_its_tokens_and_the_file_from_ansible(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", commit=released.LATEST)
+    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_STREAMS)
     with LocalFleet(tmp_path / "fleet", {"a": {}, "old": {"issuer": True}}, ROUTING) as fleet:
         a, files = fleet.folder / "a", [node.folder / HOSTS_FILE_NAME for node in fleet.nodes.values()]
 

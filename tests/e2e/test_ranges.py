@@ -165,7 +165,7 @@ def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> Non
 
 
 def test_older_agents_serve_and_read_ranges(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "old", commit=released.LATEST)
+    code = released.unpacked(tmp_path / "old", commit=released.BEFORE_STREAMS)
     hosts, kinds = {**HOSTS, "c": {"provider": "three"}}, {"kinds": {"data": {"min_copies": 1}}}
     with LocalFleet(tmp_path / "fleet", hosts, ROUTING, kinds) as fleet:
         released.keep_released(fleet, code, "a", "b")

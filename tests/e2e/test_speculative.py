@@ -31,7 +31,7 @@ from tests.support.agents import (
     stopped,
     written,
 )
-from tests.support.released import LATEST, keep_released, unpacked
+from tests.support.released import BEFORE_STREAMS, keep_released, unpacked
 from tests.support.weights import weights
 
 FIVE = {name: {"provider": name} for name in "abcde"}
@@ -257,7 +257,7 @@ def test_a_released_agent_receives_the_file_by_a_normal_transfer(tmp_path: Path)
 def test_release_0_2_gets_raw_chunks_from_the_origin_while_new_nodes_compress_and_forward(tmp_path: Path) -> None:
     hosts = {name: FIVE[name] for name in "abcd"}
     with running(hosts, only=("a", "b", "c"), min_copies=3, linger_seconds=None, bandwidth_limit="40 MB/s") as fleet:
-        keep_released(fleet, unpacked(tmp_path, commit=LATEST), "d")
+        keep_released(fleet, unpacked(tmp_path, commit=BEFORE_STREAMS), "d")
         started(fleet, "d")
         fleet.until(fleet.meshed, "the agents are connected", GENEROUS_SECONDS)
         file = begun(fleet, "training/w.npz", weights(SIZE_BYTES_MIN))

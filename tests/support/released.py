@@ -15,7 +15,8 @@ from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
-LATEST = "7074e55a"  # release 0.2.0
+BEFORE_STREAMS = "7074e55a"  # release 0.2.0
+WITH_STREAMS = "8068889e"  # release 0.3.0
 
 
 def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:

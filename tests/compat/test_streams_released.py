@@ -1,0 +1,54 @@
+"""Streams that release 0.3.0 wrote: a watched directory, a live database and a directory of many files."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from node.workflows.restore import restore
+from tests.compat.test_agents_released import runs
+from tests.e2e import test_live_streams as live
+from tests.e2e import test_many_files as many
+from tests.support import released
+from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.folders import write_folder
+from tests.support.live_files import dump_of, program
+from tests.support.paths import ROOT
+from tests.support.trees import contents
+
+pytestmark = pytest.mark.processes
+
+
+def test_streams_reach_an_upgraded_node_and_open_on_a_holder_that_is_upgraded_after_a_kill(tmp_path: Path) -> None:
+    code = released.unpacked(tmp_path / "code", commit=released.WITH_STREAMS)
+    watched = write_folder(tmp_path / "run", {"log.txt": b"step 1", "state/weights": os.urandom(5 << 20)})
+    folder = write_folder(tmp_path / "set", many.FILES)
+    with running(sections=live.KINDS, only=("c",), copy_max="1 MiB") as fleet:
+        released.keep_released(fleet, code, "a", "b")
+        started(fleet, "a", "b")
+        assert [runs(fleet, node) for node in "abc"] == [code, code, ROOT]
+        fleet.ask("a", "watch", path=str(watched), name="run")
+        assert fleet.ask("a", "snapshot", name="run", timeout_seconds=GENEROUS_SECONDS)["durable"]
+        with program(fleet.nodes["a"].root / live.PATH) as writer:
+            writer.path.parent.mkdir()
+            for statements in (f"{live.CREATE}; {live.FILL}", live.PLAY):
+                writer.run(statements)
+                live.acknowledged(fleet)
+            rows = writer.run("dump")
+        digest = many.saved(fleet, "a", folder)
+        for node in "bc":
+            many.knows(fleet, node, digest)
+            assert [row.get("stream") for row in fleet.rows(node, "ls")] == [True] * 3
+
+        for node in "abc":
+            fleet.kill(node)
+        released.upgrade(fleet, "b")
+        for node in "bc":  # each one alone, so that it reads its own disk
+            started(fleet, node)
+            restore(fleet.nodes[node].folder, "run", tmp_path / node)
+            assert contents(tmp_path / node) == contents(watched)
+            assert dump_of(live.fetched(fleet, node, live.NAME)) == rows
+            assert many.archive_of(fleet, node, many.NAME) == many.hash_of(folder)
+            fleet.kill(node)
