@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import POLL_SECONDS, Buckets
+from protocol.composites import retired_epoch
 from protocol.effects import Exit, Report
 from protocol.names import called
 from protocol.values import Record, RecordKey
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 BESIDE_BYTES_MAX = 1 << 20
 QUICK_SECONDS, SCAN_SHARE = 0.01, 5  # a scan of the backlog that takes longer is limited to a fifth of the time
 PLAIN_MARGIN_SECONDS = 1.0  # optional uploads end this long before the deadline
+MARKER_SECONDS_MAX = 20.0  # for removal markers, which get at most half of the remaining time
 NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
@@ -38,7 +40,7 @@ class FinalUploads:
         self._context, self._buckets = context, buckets
         self._asked: set[tuple[str, RecordKey]] = set()
         self._stack = ExitStack()
-        self._checks: list[tuple[Uploads, Item]] = []  # samples and removal markers
+        self._samples: list[tuple[Uploads, Item]] = []
         self._at_risk: tuple[float, list[Record]] = (0.0, [])  # cache: expiry time and records
 
     def at_risk(self) -> list[Record]:
@@ -56,8 +58,7 @@ class FinalUploads:
         task = asyncio.create_task(self._hurry(machine_goes))
         with self._stack:
             self._recheck_samples()
-            if machine_goes or self._context.core.backlog.is_alone:
-                self._mark_deleted_streams()
+            self._request_markers(machine_goes)
             try:
                 yield
             finally:
@@ -74,7 +75,7 @@ class FinalUploads:
             return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in backlog.open)
 
         await self._buckets.recorded(until - self._context.loop.time())
-        while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._checks):
+        while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples):
             if self._context.loop.time() >= until:
                 break
             await asyncio.sleep(POLL_SECONDS)
@@ -87,6 +88,7 @@ class FinalUploads:
         for uploads, record in self._unreplicated(True)[:NAMED_MAX]:
             if uploads.live or record.key in backlog.open:
                 self._log_missing(uploads, record)
+        await self._await_markers(until, machine_goes)
         if backlog.is_alone and machine_goes and not any(each.trouble for each in self._buckets.each.values()):
             # no other node will; the snapshots themselves are in the bucket, so a failure loses nothing
             await self._buckets.store_plain_files(self._context.core.streams.names(), until - PLAIN_MARGIN_SECONDS)
@@ -105,13 +107,23 @@ class FinalUploads:
         for uploads in self._buckets.each.values():
             relied = filter(uploads.has, (pending.record for pending in self._context.core.backlog.own_open()))
             first = islice(filter(uploads.is_newest, relied), 1)
-            self._checks += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
+            self._samples += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
 
-    def _mark_deleted_streams(self) -> None:
-        """Write the pending removal markers now, or the next `adopt` would restore those streams."""
-        for uploads in (each for each in self._buckets.each.values() if each.live):
-            own = (record for record in uploads.streams.deletions() if record.origin == self._context.node)
-            self._checks += [(uploads, item) for item in self._stack.enter_context(uploads.asking(own))]
+    def _request_markers(self, machine_goes: bool) -> list[tuple[Uploads, Item]]:
+        """Have the streams that were deleted here marked as removed, or the next `adopt` would restore them."""
+        if not (machine_goes or self._context.core.backlog.is_alone):
+            return []
+        live = (uploads for uploads in self._buckets.each.values() if uploads.live)
+        return [(u, item) for u in live for item in self._stack.enter_context(u.asking(u.streams.own_deletions()))]
+
+    async def _await_markers(self, until: float, machine_goes: bool) -> None:
+        """Wait briefly, and not after a failure: a missing marker loses no data."""
+        markers, now = self._request_markers(machine_goes), self._context.loop.time
+        until = now() + min(MARKER_SECONDS_MAX, (until - now()) / 2)
+        while any(not (item.url or item.failures or uploads.trouble) for uploads, item in markers):
+            if now() >= until:
+                break
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _hurry(self, machine_goes: bool) -> None:
         backlog = self._context.core.backlog
@@ -130,7 +142,7 @@ class FinalUploads:
         for uploads in self._buckets.each.values():
             records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._is_current(uploads, r)}
             if all_live and uploads.live:
-                queued = (item.record for item in uploads.backlog.items.values())
+                queued = (item.record for item in uploads.backlog.items.values() if not retired_epoch(item.record.name))
                 records |= {record.key: record for record in queued if record.origin == self._context.node}
             unreplicated += [(uploads, record) for record in records.values()]
         return unreplicated

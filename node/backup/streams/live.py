@@ -138,10 +138,11 @@ class BucketStreams:
         """Return, for each stream that awaits or runs a pass, the size of its newest record."""
         return [each.newest.size if each.newest else 0 for each in self._streams.values() if each.running]
 
-    def deletions(self) -> list[Record]:
-        """Return a retirement of each deleted stream that may lack its removal marker."""
-        deleted = filter(self._is_deleted, self._streams.values())
-        return [*filter(None, (self._context.manifest.record(max(each.retirements)) for each in deleted))]
+    def own_deletions(self) -> list[Record]:
+        """Return this node's retirements of the deleted streams that may lack their removal markers."""
+        keys = (key for each in self._streams.values() if self._is_deleted(each) for key in each.retirements)
+        own = (key for key in keys if key.origin == self._context.node)
+        return [*filter(None, map(self._context.manifest.record, own))]
 
     def _is_deleted(self, tracked: Tracked) -> bool:
         """Whether a stream has no snapshot left, and a pass has yet to apply that to the bucket."""

@@ -3,10 +3,11 @@
 import asyncio
 import time
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from node.backup.shutdown import MARKER_SECONDS_MAX, FinalUploads
 from node.backup.streams.archive import StreamArchive
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.live import BucketStreams, Tracked
@@ -68,3 +69,12 @@ def test_a_standby_uploader_writes_the_marker_of_a_stream_that_was_deleted_while
         delete(view, tracked)
     assert asyncio.run(streams._pass(tracked, Step.LOOK, NEW.index))
     assert adoptable(target) is not deleted
+
+
+@pytest.mark.parametrize(("failures", "waits"), [(0, True), (1, False)])
+def test_the_final_flush_waits_for_a_marker_only_until_it_fails(failures: int, waits: bool) -> None:
+    uploads, item, seconds = MagicMock(trouble=""), Mock(url="", failures=failures), iter(range(1_000))
+    uploads.asking.return_value.__enter__.return_value = [item]
+    context = Mock(**{"loop.time": lambda: next(seconds)})  # each reading of the clock takes a second
+    asyncio.run(FinalUploads(context, Mock(each={"bucket": uploads}))._await_markers(500, machine_goes=True))
+    assert next(seconds) // MARKER_SECONDS_MAX == waits
