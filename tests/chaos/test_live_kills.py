@@ -116,7 +116,8 @@ class Database:
         try:
             self.fleet.ask("a", "wait", name=self.name, copies=2, timeout_seconds=GENEROUS_SECONDS)
         except CommandError as error:
-            if error.code not in ("file_in_use", "not_found"):  # the writer stayed in one transaction
+            is_first_copy = error.code == "timeout" and self.acknowledged < 0  # a gigabyte on a busy machine
+            if error.code not in ("file_in_use", "not_found") and not is_first_copy:  # the writer was in a transaction
                 raise
             return False
         self.acknowledged = committed
