@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import islice
@@ -74,16 +74,13 @@ class FinalUploads:
         def is_worth_waiting(uploads: Uploads, record: Record) -> bool:
             return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in backlog.open)
 
+        def is_sampling() -> bool:
+            return any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples)
+
         await self._buckets.recorded(until - self._context.loop.time())
-        while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples):
-            if self._context.loop.time() >= until:
-                break
-            await asyncio.sleep(POLL_SECONDS)
+        await self._wait_while(is_sampling, until)
         self._at_risk = (0.0, [])
-        while any(is_worth_waiting(*each) for each in self._unreplicated(machine_goes)):
-            if self._context.loop.time() >= until:
-                break
-            await asyncio.sleep(POLL_SECONDS)
+        await self._wait_while(lambda: any(is_worth_waiting(*each) for each in self._unreplicated(machine_goes)), until)
         self._at_risk = (0.0, [])
         for uploads, record in self._unreplicated(True)[:NAMED_MAX]:
             if uploads.live or record.key in backlog.open:
@@ -117,12 +114,16 @@ class FinalUploads:
         return [(u, item) for u in live for item in self._stack.enter_context(u.asking(u.streams.own_deletions()))]
 
     async def _await_markers(self, until: float, machine_goes: bool) -> None:
-        """Wait briefly, and not after a failure: a missing marker loses no data."""
+        """Wait briefly, and not after a failure: a missing marker loses no data.
+
+        The markers are requested again, to include deletions during the flush and to retry those that failed early.
+        """
         markers, now = self._request_markers(machine_goes), self._context.loop.time
         until = now() + min(MARKER_SECONDS_MAX, (until - now()) / 2)
-        while any(not (item.url or item.failures or uploads.trouble) for uploads, item in markers):
-            if now() >= until:
-                break
+        await self._wait_while(lambda: any(not (item.url or item.failures or u.trouble) for u, item in markers), until)
+
+    async def _wait_while(self, condition: Callable[[], bool], until: float) -> None:
+        while condition() and self._context.loop.time() < until:  # noqa: ASYNC110 - no event covers all uploads
             await asyncio.sleep(POLL_SECONDS)
 
     async def _hurry(self, machine_goes: bool) -> None:
