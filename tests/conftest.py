@@ -1,5 +1,6 @@
 """Settings for all tests, and the split into the tiers of `make test`, `make test-system` and `make soak`."""
 
+import gc
 import os
 import signal
 from fnmatch import fnmatchcase
@@ -9,7 +10,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from node.demo.local_fleet import LocalFleet
-from tests.support import forkserver, released
+from node.host.fast_start import YOUNG_OBJECTS_MAX
+from tests.support import forkserver, released, temp_disk
 from tests.support.paths import ROOT
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
@@ -27,6 +29,7 @@ os.environ.update(
 )
 
 LocalFleet.popen = forkserver.popen
+gc.set_threshold(YOUNG_OBJECTS_MAX)  # as in the agent
 
 # Files in which every test is a system test. The quick tier does not import them, because their libraries may be
 # absent.
@@ -59,8 +62,25 @@ def released_code(tmp_path_factory):
     return released.unpacked(tmp_path_factory.mktemp("released"))
 
 
+@pytest.fixture
+def monkeypatch(tmp_path, monkeypatch):
+    """Undo the patches before pytest deletes `tmp_path`, because many tests patch functions of `os`."""
+    return monkeypatch
+
+
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("quick", "system"), help="run only the tests of `make test` or of the rest")
+
+
+def pytest_sessionstart(session):
+    if session.config.option.tier == "system" and (shortage := temp_disk.shortage()):
+        raise pytest.UsageError(shortage)
+
+
+def pytest_terminal_summary(terminalreporter, exitstatus):
+    """Name a disk that has filled up during a failed run."""
+    if exitstatus == pytest.ExitCode.TESTS_FAILED and (shortage := temp_disk.shortage()):
+        terminalreporter.write_line(f"A possible cause of the failures: {shortage}", red=True)
 
 
 def in_system_file(path: Path) -> bool:
@@ -84,6 +104,10 @@ def pytest_collection_modifyitems(config, items):
     }
     config.hook.pytest_deselected(items=[*others])
     items[:] = [item for item in items if item not in others]
+
+
+def pytest_collection_finish():
+    gc.freeze()  # the modules and the collected tests are permanent, so the collector can skip them
 
 
 @pytest.hookimpl(wrapper=True)
