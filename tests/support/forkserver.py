@@ -136,10 +136,10 @@ def _end() -> None:
 if __name__ == "__main__":
     code = 1  # the exit code after an exception
     atexit.register(_end)  # registered first, so it runs last
-    prepare_process()
     with importing_agent():
         for module in PRELOADED:
             __import__(module)
+    prepare_process()  # after the imports, or every child would compile the dataclass methods that it uses
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the tests, and the server exits with them
     if _serve(socket.socket(fileno=int(sys.argv[1]))):
         signal.signal(signal.SIGINT, signal.default_int_handler)
