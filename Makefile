@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
 	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch mutants soak nightly bundle fleet-test \
-	fleet-test-short bench-race bench-live clean
+	fleet-test-short bench-race bench-live test-integration test-simulator clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -79,8 +79,13 @@ test: $(DEV)     ## the tests that need neither root nor system packages
 test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
 	$(PYTEST) -n $(QUICK_WORKERS) --tier quick tests/protocol tests/storage
 
-test-system: $(SYSTEM) $(TRAINERS) ## all other tests (root); installs Debian packages, PyTorch and test servers
-	$(PYTEST) -n $(WORKERS) --tier system
+test-system: test-integration test-simulator ## all other tests (root); installs Debian packages, PyTorch and test servers
+
+test-integration: $(SYSTEM) $(TRAINERS) ## the part of `make test-system` with real agents and servers
+	$(PYTEST) -n $(WORKERS) --tier system --ignore tests/simulations
+
+test-simulator: $(DEV) ## the part of `make test-system` that runs in virtual time
+	$(PYTEST) -n logical --tier system tests/simulations
 
 requirements: | $(BIN)/pip ## pin the newest versions of all dependencies in requirements-dev.txt
 	rm -rf build/pins && $(PYTHON) -m venv build/pins

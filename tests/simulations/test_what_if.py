@@ -291,7 +291,8 @@ def test_rules_are_violations_without_times_names_and_numbers() -> None:
 
 @pytest.mark.system
 def test_the_text_output_lists_losses_and_remedies() -> None:
-    result = simulate("--hosts", str(HOSTS), "--kill", "[hv]*:20", "--kill", "nebius*:21", "--operations", "3")
+    kills = ("--kill", "[hv]*:20", "--kill", "nebius*:21")
+    result = simulate("--hosts", str(HOSTS), *kills, "--operations", "3", "--remedies", "1h")  # a limit in real time
     assert result.exit_code == 1
     assert "lost artifact" in result.stdout
     assert "the same run with" in result.stdout
