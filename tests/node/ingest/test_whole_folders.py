@@ -299,11 +299,11 @@ def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node) -
                 log.write_bytes(wandb_log(b"\x08\x01", b"\x08\x02", EXIT))
         with log.open("ab") as file:
             file.write(b"" if len(seen) > 1 else b"\x00")
-        return len(seen) == 3
+        return bool(seen) and OPEN_MARK not in seen[-1].meta
 
     node.live(until_then=go_on)
-    assert [OPEN_MARK in put.meta for put in seen] == [True, True, False]
-    assert [put.known for put in seen[1:]] == [True, True]  # each version supersedes the previous one
+    assert len(seen) in (3, 4)  # one more periodic copy may have begun before the run ended
+    assert all(put.known for put in seen[1:])  # each version supersedes the previous one
     assert (node.withdrawn, node.reports) == ([], [])
 
 
