@@ -88,6 +88,7 @@ def test_ranges_of_a_directory_and_of_a_snapshot(fleet: LocalFleet, tmp_path: Pa
     first = Reader("watch/run/sparse", directory=guest)
     assert first.read([("", MIB - 1, MIB + 4)]) == [bytes(MIB + 1) + b"end"]
     assert len(first.read([("", at, 1) for at in range(5000)])) == 5000  # more than one request's line holds
+    fleet.ask("a", "unwatch", name=str(folder))
 
 
 def test_ranges_of_a_multi_host_checkpoint_only_once_it_is_whole(fleet: LocalFleet, tmp_path: Path) -> None:
@@ -140,6 +141,7 @@ def test_another_user_cannot_read_ranges_of_private_files(fleet: LocalFleet, tmp
     fleet.ask("a", "watch", path=str(tmp_path / "mine"))
     fleet.until(lambda: codes(0) == ["", ""], "both can be read", GENEROUS_SECONDS)
     assert codes(owner + 1) == ["permission_denied"] * 2
+    fleet.ask("a", "unwatch", name=str(tmp_path / "mine"))
 
 
 def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> None:
