@@ -79,13 +79,15 @@ test: $(DEV)     ## the tests that need neither root nor system packages
 test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
 	$(PYTEST) -n $(QUICK_WORKERS) --tier quick tests/protocol tests/storage
 
-test-system: test-integration test-simulator ## all other tests (root); installs Debian packages, PyTorch and test servers
+test-system: $(SYSTEM) $(TRAINERS) ## all other tests (root); installs Debian packages, PyTorch and test servers
+	$(PYTEST) -n $(WORKERS) --tier system
 
 test-integration: $(SYSTEM) $(TRAINERS) ## the part of `make test-system` with real agents and servers
 	$(PYTEST) -n $(WORKERS) --tier system --ignore tests/simulations
 
+# CI runs this at the lowest priority, so a test may wait long for a core.
 test-simulator: $(DEV) ## the part of `make test-system` that runs in virtual time
-	$(PYTEST) -n logical --tier system tests/simulations
+	$(PYTEST) -n logical --maxprocesses 8 --timeout 2400 --tier system tests/simulations
 
 requirements: | $(BIN)/pip ## pin the newest versions of all dependencies in requirements-dev.txt
 	rm -rf build/pins && $(PYTHON) -m venv build/pins

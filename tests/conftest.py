@@ -73,7 +73,8 @@ def pytest_addoption(parser):
 
 
 def pytest_sessionstart(session):
-    if session.config.option.tier == "system" and (shortage := temp_disk.shortage()):
+    option = session.config.option
+    if (option.tier == "system" or option.markexpr == "soak") and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
 
 

@@ -26,7 +26,7 @@ def test_the_message_says_how_much_to_free(monkeypatch, used_gib, free_gib, miss
     assert f"free {missing_gib} GiB, or set TMPDIR" in temp_disk.shortage()
 
 
-def test_only_the_system_tier_refuses_to_start(monkeypatch, request):
+def test_the_system_tier_refuses_to_start_and_the_quick_tier_runs(monkeypatch, request):
     with_disk(monkeypatch, 98, 2)
     monkeypatch.setattr(request.config.option, "tier", "quick")
     conftest.pytest_sessionstart(request.session)
