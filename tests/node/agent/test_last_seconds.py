@@ -19,8 +19,9 @@ import os, threading
 from node.host.priority import raise_priority
 over = threading.Event()
 threading.Thread(target=over.wait).start()
-raise_priority()
+raise_priority(os.getpid())
 print({os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")})
+print(open("/proc/self/autogroup").read().split()[-1])
 over.set()
 """
 
@@ -37,7 +38,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
         raise Ended(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    monkeypatch.setattr(daemon, "raise_priority", lambda: None)
+    monkeypatch.setattr(daemon, "raise_priority", lambda pid: None)
     alpha = Bench().boot()
     alpha.done(alpha.put("npz/training/only", 1))
     made = daemon._Process.__new__(daemon._Process)
@@ -118,6 +119,7 @@ def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any
 
 @pytest.mark.system
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
-def test_shutdown_raises_the_priority_of_every_thread() -> None:
-    done = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "{-10}"
+@pytest.mark.parametrize(("parent", "session_nice"), [((), "-10"), (("sh", "-c", '"$@"; exit', "sh"), "0")])
+def test_shutdown_raises_the_priority_of_every_thread_and_of_a_session_that_it_leads(parent, session_nice) -> None:
+    said = subprocess.check_output([*parent, sys.executable, "-c", THREADS], text=True, start_new_session=True)
+    assert said.split() == ["{-10}", session_nice]
