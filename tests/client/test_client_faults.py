@@ -19,7 +19,7 @@ import spore
 from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from spore import connection
 from spore.hooks import Run
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running, started, stopped
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, announce_no_more_writes, running, started, stopped
 from tests.support.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.released import keep_released
@@ -132,6 +132,7 @@ def test_a_notebook_joins_starts_and_stops_an_agent(
     for name in [name for name in os.environ if name.startswith(FOREIGN)]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("SPORE_LISTEN", f"127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setenv("SPORE_FLUSH_SECONDS", str(GENEROUS_SECONDS))  # an exit at the deadline leaves the socket
     token, at = fleet.ask("a", "token", ttl_seconds=600, ephemeral=True)["token"], tmp_path / "node"
     with pytest.raises(spore.SporeError, match="cannot join"):
         spore.start(token="spore1-wrong", node="notebook", directory=at)
@@ -139,6 +140,7 @@ def test_a_notebook_joins_starts_and_stops_an_agent(
         with spore.start(directory=at) as again:
             assert (agent.started, again.started) == (True, False)
         assert spore.put(b"cell", kind="npz", name="cell", wait=1, timeout=GENEROUS_SECONDS, directory=at).copies > 1
+        announce_no_more_writes(at)
     assert not (at / "agent.sock").exists()
     spore.stop(directory=at)
 

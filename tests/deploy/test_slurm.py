@@ -12,6 +12,7 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet, LocalFleetError
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, started, tool
+from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.netns import Machines, machines
 from tests.support.paths import ROOT
 from tests.support.recipes import guest_token, installed
@@ -48,7 +49,8 @@ class Slurm:
     def __init__(self, folder: Path, machine: Machines, fleet: LocalFleet) -> None:
         self.folder, self.machine, self.fleet, self.jobs = folder, machine, fleet, list[str]()
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, first=os.getpid() * 10))
-        self.env = installed(folder) | {"SLURM_CONF": str(folder / "slurm.conf"), "SPORE_FLUSH_SECONDS": "8"}
+        settings = {"SLURM_CONF": str(folder / "slurm.conf"), "SPORE_FLUSH_SECONDS": str(AMPLE_FLUSH_SECONDS)}
+        self.env = installed(folder) | settings
         start = f"hostname localhost; {tool('slurmctld')} -D & {tool('slurmd')} -D -N localhost & wait"
         network = f"--net=/run/netns/{machine.inside('m')[-1]}"  # `ip netns exec` would hide the cgroups from slurmd
         isolated = [

@@ -23,6 +23,7 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from tests.fleet import base
 from tests.support.agents import tool
+from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.paths import ROOT
 
 ISSUER, NETWORK, BITS = "10.96.0.1", "10.96.0", 24
@@ -33,7 +34,7 @@ mount --make-rprivate /
 mount -t proc proc "$1/proc"
 mount --bind /dev "$1/dev"
 mount --bind "$2" "$1/mnt"
-exec chroot "$1" /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ "$3" "$4" "$5" \
+exec chroot "$1" /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ "$3" "$4" "$5" "$6" \
     sh /mnt/spore-spot.sh run
 """
 
@@ -130,6 +131,7 @@ def machine(namespace: str, given: Path, token: str, node: str) -> Iterator[tupl
                 *("ip", "netns", "exec", namespace, "unshare", "--mount", "--pid", "--uts", "--ipc", "--fork"),
                 *("--kill-child=KILL", "sh", "-euc", INNER, "machine", f"{folder}/root", str(given)),
                 *(f"SPORE_TOKEN={token}", f"SPORE_NODE={node}", "SPORE_BUNDLE=/mnt/bundle.tar.gz"),
+                f"SPORE_FLUSH_SECONDS={AMPLE_FLUSH_SECONDS}",
             ],
             stdout=undo.enter_context((Path(folder) / "console.log").open("wb")),
             stderr=subprocess.STDOUT,

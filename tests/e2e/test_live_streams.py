@@ -14,7 +14,16 @@ import pytest
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, lines, logged, running, started, stopped
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    announce_no_more_writes,
+    lines,
+    logged,
+    running,
+    started,
+    stopped,
+)
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.live_files import dump_of, program
 
@@ -132,8 +141,7 @@ def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -
             ]
             file.write(b" 99%")
             writer.run(PLAY)
-            # As `spore run` does, say that nothing writes any more, or the agent waits out its whole grace period.
-            fleet.ask("a", "run_end", run="study", token="0" * 8, state="finished", last=True)
+            announce_no_more_writes(fleet.nodes["a"].folder)
             assert fleet.terminate("a") == 0
         assert fetched(fleet, "c", "run/runs/train.log").read_bytes() == log.read_bytes()
         assert dump_of(fetched(fleet, "c", "run/runs/study")) == writer.run("dump")

@@ -210,6 +210,7 @@ def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pyt
         shared = token(fleet, uses=3)
         fleet.terminate("copy")
         assert spore("join", shared, folder, "--anew").exit_code == 0
+        fleet.env = {"SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}  # `leave` fails if the final flush runs out of time
         started(fleet, "copy")
         left = spore("leave", folder)
         assert left.exit_code == 0, left.output

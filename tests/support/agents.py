@@ -17,6 +17,7 @@ import pytest
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet, LocalFleetError
+from node.ipc.client import Client
 
 GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
 HOSTS: Mapping[str, Mapping[str, Any]] = {
@@ -153,6 +154,12 @@ def signalled(fleet: LocalFleet, node: str, number: signal.Signals) -> None:
     process = fleet.nodes[node].process
     assert process is not None
     process.send_signal(number)
+
+
+def announce_no_more_writes(directory: Path) -> None:
+    """Tell an ephemeral agent, as `spore run` does, that it need not wait out its grace period for a last save."""
+    with Client(directory) as client:
+        client.ask("run_end", run="any", token="0" * 8, state="finished", last=True)
 
 
 @contextmanager

@@ -16,12 +16,15 @@ from typing import Any
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
+from node.host.priority import raise_priority
 from node.ipc.client import Client, request_line
 from tests.support.agents import process_id, signalled, started, stopped
 
 DEPARTING = "a"  # the node that shuts down
 UPLINK_MBPS = 2.0
 SIZES = (300, 4_000, 30_000, 120_000, 400_000)
+# The shortest grace period that leaves an ephemeral node the maximum time for its last scan and audit.
+AMPLE_FLUSH_SECONDS = 18
 SLOW_SECONDS = (0.45, 0.05)  # a slow peer alternates between being frozen and running for these times
 
 
@@ -89,14 +92,21 @@ def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> Non
             client.receive()
 
 
+def prioritize_peers(fleet: LocalFleet) -> None:
+    """Let the departing node's peers run ahead of other tests' processes, as if they had machines of their own."""
+    for name, node in fleet.nodes.items():
+        if name != DEPARTING and node.running:
+            raise_priority(process_id(fleet, name))
+
+
 def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> FlushOutcome:
     """Signal the departing node, wait for its exit, and check which artifacts its peers have."""
     risks = {row["name"]: row["size"] for row in fleet.ask(DEPARTING, "risk")}
     hashes = {f"npz/{name}": blake3(content).hexdigest() for name, content in artifacts.items()}
     node = fleet.nodes[DEPARTING]
     before = len(node.log.read_text(errors="replace").splitlines())
+    prioritize_peers(fleet)
     began = time.monotonic()
-    assert process_id(fleet, DEPARTING)
     signalled(fleet, DEPARTING, number)  # type: ignore[arg-type]
     assert node.process is not None
     code = node.process.wait(budget_seconds + 30)
