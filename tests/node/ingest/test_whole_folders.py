@@ -284,26 +284,32 @@ def test_entries_omitted_from_a_directory_are_logged(node: Node) -> None:
     assert said == [f"{STEP} is kept without 'control', which is not a regular file; {advice}"]
 
 
-def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node) -> None:
+def test_a_run_directory_is_copied_periodically_until_the_run_ends(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its log grows constantly, so a machine failure loses only the last lines."""
     path, files = COMPLETE["wandb"]
     name, folder = folder_name(f"checkpoint/{path}"), node.root / path
     log = folder / next(file for file in files if file.endswith(".wandb"))
     write_folder(folder, files | {log.name: wandb_log(b"\x08\x01")})
     seen: list[Put] = []
+    record = node._record
 
-    def go_on() -> bool:
-        if name in node.puts and node.puts[name] not in seen:
-            seen.append(node.puts[name])
+    def end_run_at_second_copy(put: Put) -> None:
+        """End the run before the next copy can begin."""
+        record(put)
+        if put.name == name:
+            seen.append(put)
             if len(seen) == 2:
                 log.write_bytes(wandb_log(b"\x08\x01", b"\x08\x02", EXIT))
+
+    def go_on() -> bool:
         with log.open("ab") as file:
             file.write(b"" if len(seen) > 1 else b"\x00")
-        return bool(seen) and OPEN_MARK not in seen[-1].meta
+        return len(seen) >= 3
 
+    monkeypatch.setattr(node, "_record", end_run_at_second_copy)
     node.live(until_then=go_on)
-    assert len(seen) in (3, 4)  # one more periodic copy may have begun before the run ended
-    assert all(put.known for put in seen[1:])  # each version supersedes the previous one
+    assert [OPEN_MARK in put.meta for put in seen] == [True, True, False]
+    assert [put.known for put in seen[1:]] == [True, True]  # each version supersedes the previous one
     assert (node.withdrawn, node.reports) == ([], [])
 
 
