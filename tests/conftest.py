@@ -72,9 +72,12 @@ def pytest_addoption(parser):
     parser.addoption("--tier", choices=("quick", "system"), help="run only the tests of `make test` or of the rest")
 
 
+def selects_soak(config) -> bool:
+    return "soak" in config.option.markexpr
+
+
 def pytest_sessionstart(session):
-    option = session.config.option
-    if (option.tier == "system" or option.markexpr == "soak") and (shortage := temp_disk.shortage()):
+    if (session.config.option.tier == "system" or selects_soak(session.config)) and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
 
 
@@ -98,7 +101,7 @@ def pytest_ignore_collect(collection_path, config):
 
 def pytest_collection_modifyitems(config, items):
     """Deselect other tiers, and soak tests unless `-m` names them."""
-    if "soak" in config.option.markexpr:
+    if selects_soak(config):
         return
     others = {
         item for item in items if item.get_closest_marker("soak") or config.option.tier not in (None, tier_of(item))

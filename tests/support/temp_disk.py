@@ -7,11 +7,12 @@ that do not mention the disk.
 from __future__ import annotations
 
 import math
-import shutil
 import tempfile
+from pathlib import Path
 
 from node.demo.local_fleet import ROUTING
-from storage.blobstore.disk_space import RESUME_POINTS
+from storage.blobstore.disk_space import RESUME_POINTS, disk_usage
+from storage.files import FileLayer
 
 USED_PERCENT_MAX = ROUTING["max_disk_usage_percent"] - RESUME_POINTS
 WORKING_BYTES = 2 << 30  # the peak use of the system tests
@@ -20,11 +21,13 @@ WORKING_BYTES = 2 << 30  # the peak use of the system tests
 def shortage() -> str:
     """Return how much space the tests lack and what to do, or "" if they have enough."""
     folder = tempfile.gettempdir()
-    _, used, free = shutil.disk_usage(folder)
-    missing_bytes = used + WORKING_BYTES - (used + free) * USED_PERCENT_MAX / 100
+    usage = disk_usage(FileLayer(), Path(folder))
+    if usage is None:
+        return ""
+    missing_bytes = usage.used_bytes + WORKING_BYTES - usage.total_bytes * USED_PERCENT_MAX / 100
     if missing_bytes <= 0:
         return ""
     return (
-        f"the disk of {folder} is {used / (used + free):.1%} full, and tests with real agents need it to stay below "
+        f"the disk of {folder} is {usage.used_percent:.1f}% full, and tests with real agents need it to stay below "
         f"{USED_PERCENT_MAX:g}%; free {math.ceil(missing_bytes / (1 << 30))} GiB, or set TMPDIR to another disk"
     )
