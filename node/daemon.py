@@ -317,7 +317,7 @@ class _Process:
     def _count_down(self) -> None:
         if self.over_at:
             return
-        raise_priority(os.getpid())
+        raise_priority(supervisor.is_supervised(os.environ))
         flush_seconds = self.agent.fleet.flush_seconds(self.agent.node)
         self.budget_seconds = self.preemption.ending.budget_seconds(flush_seconds)
         if self.restarts.over_at:

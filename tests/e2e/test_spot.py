@@ -28,7 +28,7 @@ from tests.support.final_flushes import (
     FlushOutcome,
     contents,
     end,
-    prioritize_peers,
+    prioritized_peers,
     put_all,
 )
 from tests.support.metadata_servers import AwsService, serving
@@ -79,8 +79,9 @@ def back_with(fleet: LocalFleet, **env: str) -> None:
     back(fleet)
 
 
-def exits_safely(fleet: LocalFleet, node: str) -> None:
-    assert fleet.wait_end(node) == 0, fleet.last_lines(node, 12)
+def exits_safely(fleet: LocalFleet) -> None:
+    with prioritized_peers(fleet):
+        assert fleet.wait_end(DEPARTING) == 0, fleet.last_lines(DEPARTING, 12)
 
 
 def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) -> None:
@@ -157,12 +158,11 @@ def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
 def test_a_warning_signal_from_the_scheduler_makes_the_agent_flush_and_exit(fleet: LocalFleet) -> None:
     """Simulates Slurm's --signal. An environment variable gives the number of seconds that remain."""
     back_with(fleet, SPORE_NOTICE_SECONDS="12")
-    prioritize_peers(fleet)
     signalled(fleet, DEPARTING, signal.SIGUSR1)
     logged(fleet, DEPARTING, "notice", "SIGUSR1")
     content = b"written after the notice" * 100
     written(fleet, DEPARTING, "checkpoints/last", content)
-    exits_safely(fleet, DEPARTING)
+    exits_safely(fleet)
     durable(fleet, "b", "checkpoint/checkpoints/last", plain(content))
 
 
@@ -187,12 +187,11 @@ def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory:
         )
         content = b"accepted before the notice" * 1_000
         written(fleet, "a", "checkpoints/one", content)
-        prioritize_peers(fleet)
         at = time.time() + 20
         stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
         service.put("/latest/meta-data/spot/instance-action", json.dumps({"action": "terminate", "time": stamp}))
         logged(fleet, "a", "notice", "AWS will terminate")
-        exits_safely(fleet, "a")
+        exits_safely(fleet)
         assert time.time() < at
         durable(fleet, "b", "checkpoint/checkpoints/one", plain(content))
         assert service.count("/latest/api/token") >= 1

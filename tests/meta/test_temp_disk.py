@@ -1,4 +1,4 @@
-"""The system tests refuse to start on a nearly full disk."""
+"""The system and soak tests refuse to start on a nearly full disk."""
 
 from types import SimpleNamespace
 

@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -16,7 +16,7 @@ from typing import Any
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
-from node.host.priority import raise_priority
+from node.host.priority import NICE
 from node.ipc.client import Client, request_line
 from tests.support.agents import process_id, signalled, started, stopped
 
@@ -92,11 +92,21 @@ def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> Non
             client.receive()
 
 
-def prioritize_peers(fleet: LocalFleet) -> None:
-    """Let the departing node's peers run ahead of other tests' processes, as if they had machines of their own."""
-    for name, node in fleet.nodes.items():
-        if name != DEPARTING and node.running:
-            raise_priority(process_id(fleet, name))
+@contextmanager
+def prioritized_peers(fleet: LocalFleet) -> Iterator[None]:
+    """Run the departing node's peers ahead of other tests, as if they had their own machines. Needs root to work."""
+
+    def renice(nice: int) -> None:
+        for name, node in fleet.nodes.items():
+            if name != DEPARTING and node.running:
+                with suppress(OSError):
+                    Path(f"/proc/{process_id(fleet, name)}/autogroup").write_text(str(nice))
+
+    renice(NICE)
+    try:
+        yield
+    finally:
+        renice(0)
 
 
 def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> FlushOutcome:
@@ -105,12 +115,12 @@ def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_s
     hashes = {f"npz/{name}": blake3(content).hexdigest() for name, content in artifacts.items()}
     node = fleet.nodes[DEPARTING]
     before = len(node.log.read_text(errors="replace").splitlines())
-    prioritize_peers(fleet)
-    began = time.monotonic()
-    signalled(fleet, DEPARTING, number)  # type: ignore[arg-type]
     assert node.process is not None
-    code = node.process.wait(budget_seconds + 30)
-    seconds = time.monotonic() - began
+    with prioritized_peers(fleet):
+        began = time.monotonic()
+        signalled(fleet, DEPARTING, number)  # type: ignore[arg-type]
+        code = node.process.wait(budget_seconds + 30)
+        seconds = time.monotonic() - began
     log = node.log.read_text(errors="replace").splitlines()[before:]
     held = set().union(*(held_by(fleet, name) for name in fleet.nodes if name != DEPARTING))
     backlog = {name: plain for name, plain in hashes.items() if name in risks}

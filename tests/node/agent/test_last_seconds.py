@@ -15,11 +15,11 @@ from tests.support.agents import GENEROUS_SECONDS
 from tests.support.cores import Bench
 
 THREADS = """
-import os, threading
+import os, sys, threading
 from node.host.priority import raise_priority
 over = threading.Event()
 threading.Thread(target=over.wait).start()
-raise_priority(os.getpid())
+raise_priority(sys.argv[1] == "supervised")
 print({os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")})
 print(open("/proc/self/autogroup").read().split()[-1])
 over.set()
@@ -38,7 +38,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
         raise Ended(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    monkeypatch.setattr(daemon, "raise_priority", lambda pid: None)
+    monkeypatch.setattr(daemon, "raise_priority", lambda supervised: None)
     alpha = Bench().boot()
     alpha.done(alpha.put("npz/training/only", 1))
     made = daemon._Process.__new__(daemon._Process)
@@ -119,7 +119,9 @@ def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any
 
 @pytest.mark.system
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
-@pytest.mark.parametrize(("parent", "session_nice"), [((), "-10"), (("sh", "-c", '"$@"; exit', "sh"), "0")])
-def test_shutdown_raises_the_priority_of_every_thread_and_of_a_session_that_it_leads(parent, session_nice) -> None:
-    said = subprocess.check_output([*parent, sys.executable, "-c", THREADS], text=True, start_new_session=True)
+@pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="needs a kernel with autogroups")
+@pytest.mark.parametrize(("role", "session_nice"), [("leader", "-10"), ("supervised", "-10"), ("in a shell", "0")])
+def test_shutdown_raises_the_priority_of_every_thread_and_of_its_own_session_only(role, session_nice) -> None:
+    parent = () if role == "leader" else ("sh", "-c", '"$@"; exit', "sh")
+    said = subprocess.check_output([*parent, sys.executable, "-c", THREADS, role], text=True, start_new_session=True)
     assert said.split() == ["{-10}", session_nice]
