@@ -24,7 +24,14 @@ from protocol.errors import Code
 
 STOP_SECONDS = 900.0  # far above any provider's grace period
 REASONS_MAX = 20  # the log has all of them
-AGENT_VARIABLES = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
+# prefixes of the variables that an agent reads: settings, credentials, proxies, trusted CAs and provider detection
+AGENT_VARIABLES = (
+    "SPORE_",
+    *("AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_", "GS_", "GCE_METADATA_", "NO_GCE_CHECK", "STORAGE_EMULATOR_HOST"),
+    *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
+    *("REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"),
+    *("RUNPOD_POD_ID", "VAST_CONTAINERLABEL", "VAST_TCP_PORT_", "SLURM_JOB_ID", "KUBERNETES_SERVICE_HOST"),
+)
 PER_PROCESS = ("SPORE_SUPERVISOR", "SPORE_RESTART")
 
 
