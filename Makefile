@@ -150,7 +150,7 @@ bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="firs
 mutants: $(SYSTEM) ## break the code on purpose and check that a test catches each mutant
 	$(BIN)/python tests/mutants/run.py
 
-soak: $(SYSTEM)   ## the long tests: 200 kills, 50 database versions, many seeds, the black-box test
+soak: $(SYSTEM) $(TRAINERS) ## the long tests: 200 kills, 50 database versions, many seeds, the black-box test
 	$(BIN)/pytest -n $(WORKERS) -q -m soak
 
 nightly: $(DEV) ## simulate thousands of seeds and clusters of 1,000 and 10,000 nodes

@@ -40,7 +40,7 @@ CASES = [
 @contextmanager
 def warm_torchrun(variant: str) -> Iterator[tuple[Path, dict[str, str]]]:
     """Yield a `torchrun` program, and the variables that it needs."""
-    assert TRAINER_PYTHON.exists(), "`make test` makes the training environment, with tests/setup/trainers.sh"
+    assert TRAINER_PYTHON.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
     source = SCRIPTS.with_name("warm_torchrun.py")
     with tempfile.TemporaryDirectory(prefix="spore-warm-") as folder:
         program = Path(folder, "torchrun")

@@ -32,7 +32,7 @@ SHARES = {"plain": 0.76, "hugging_face": 0.12, "with_lightning": 0.12}  # the la
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    assert TRAINER_PYTHON.exists(), "`make test` makes the training environment, with tests/setup/trainers.sh"
+    assert TRAINER_PYTHON.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
     with running(KEEPERS, flush_seconds=None) as started:
         yield started
 

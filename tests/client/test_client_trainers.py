@@ -41,7 +41,7 @@ WEIGHTS = {"kinds": KINDS}
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory that looks like an installation of the client."""
-    assert PYTHON.exists(), "`make test` makes the training environment, with tests/setup/trainers.sh"
+    assert PYTHON.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
     folder = tmp_path_factory.mktemp("installed")
     (folder / "spore").symlink_to(Path(spore.__file__).parent)
     entry = b"[fsspec.specs]\nspore = spore.hooks.filesystem:SporeFileSystem\n"
