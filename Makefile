@@ -87,7 +87,7 @@ test-integration: $(SYSTEM) $(TRAINERS) ## the part of `make test-system` with r
 
 # CI runs this at the lowest priority, so a test may wait long for a core.
 test-simulator: $(DEV) ## the part of `make test-system` that runs in virtual time
-	$(PYTEST) -n logical --maxprocesses 8 --timeout 2400 --tier system tests/simulations
+	$(PYTEST) -n $(QUICK_WORKERS) --timeout 2400 --tier system tests/simulations
 
 requirements: | $(BIN)/pip ## pin the newest versions of all dependencies in requirements-dev.txt
 	rm -rf build/pins && $(PYTHON) -m venv build/pins
