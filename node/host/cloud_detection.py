@@ -20,6 +20,14 @@ from pathlib import Path
 from protocol.fleet import PROVIDER_FLUSH_SECONDS
 
 DMI_FOLDER = Path("/sys/class/dmi/id")
+# prefixes of the variables that `detect` reads
+MACHINE_VARIABLES = (
+    "RUNPOD_POD_ID",
+    "VAST_CONTAINERLABEL",
+    "VAST_TCP_PORT_",
+    "SLURM_JOB_ID",
+    "KUBERNETES_SERVICE_HOST",
+)
 DMI_BYTES_MAX = 200
 AZURE_CHASSIS_TAG = "7783-7084-3265-9085-8269-3286-77"  # the same on every Azure machine; cloud-init uses it too
 POD_FLUSH_SECONDS = 25.0  # terminationGracePeriodSeconds is 30 by default

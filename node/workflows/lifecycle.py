@@ -24,13 +24,13 @@ from protocol.errors import Code
 
 STOP_SECONDS = 900.0  # far above any provider's grace period
 REASONS_MAX = 20  # the log has all of them
-# prefixes of the variables that an agent reads: settings, credentials, proxies, trusted CAs and provider detection
+# prefixes of the variables that an agent reads: settings, credentials, proxies and trusted CAs
 AGENT_VARIABLES = (
     "SPORE_",
     *("AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_", "GS_", "GCE_METADATA_", "NO_GCE_CHECK", "STORAGE_EMULATOR_HOST"),
+    *("IDENTITY_", "IMDS_ENDPOINT", "MSI_"),  # Azure's managed identities; see azure.identity.ManagedIdentityCredential
     *("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"),
-    *("REQUESTS_CA_BUNDLE", "SSL_CERT_FILE"),
-    *("RUNPOD_POD_ID", "VAST_CONTAINERLABEL", "VAST_TCP_PORT_", "SLURM_JOB_ID", "KUBERNETES_SERVICE_HOST"),
+    *("REQUESTS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR"),
 )
 PER_PROCESS = ("SPORE_SUPERVISOR", "SPORE_RESTART")
 
@@ -84,7 +84,7 @@ def stop_agent(directory: Path, *, now: bool = False) -> Stopped:
 
 
 def restart_agent(directory: Path, *, now: bool = False) -> RunningAgent:
-    """Stop the agent if it runs, and start it. It keeps the `AGENT_VARIABLES` that this process does not set."""
+    """Stop the agent if it runs, and start it. It keeps those of its variables that this process does not set."""
     from node.config.errors import ConfigError, StartupError
     from node.pki.identity import IdentityError
     from node.pki.load_node import load_node
@@ -240,10 +240,13 @@ def _runs(process: int) -> bool:
 
 
 def _variables_of(process: int) -> dict[str, str]:
+    """Return an agent's settings. If this process sets HTTPS_PROXY, the agent's https_proxy must not override it."""
+    from node.host.cloud_detection import MACHINE_VARIABLES
+
+    dropped = {*PER_PROCESS, *(name.swapcase() for name in os.environ)}
     with suppress(OSError):
         entries = os.fsdecode(Path(f"/proc/{process}/environ").read_bytes()).split("\0")
         found = {name: value for name, _, value in (entry.partition("=") for entry in entries)}
-        return {
-            name: value for name, value in found.items() if name.startswith(AGENT_VARIABLES) and name not in PER_PROCESS
-        }
+        kept = (*AGENT_VARIABLES, *MACHINE_VARIABLES)
+        return {name: value for name, value in found.items() if name.startswith(kept) and name not in dropped}
     return {}

@@ -1,5 +1,6 @@
 """`spore restart` keeps the variables that the agent reads, although the shell that runs it lacks them."""
 
+import os
 import subprocess
 
 import pytest
@@ -15,11 +16,18 @@ def kept(env):
         return _variables_of(process.pid)
 
 
-def test_settings_credentials_proxies_and_ca_bundles_are_kept_and_nothing_else():
+def test_settings_credentials_proxies_and_ca_bundles_are_kept_and_nothing_else(monkeypatch):
+    monkeypatch.setattr(os, "environ", {})
     names = ("SPORE_LISTEN", "AWS_PROFILE", "GS_ACCESS_KEY_ID", "GS_SECRET_ACCESS_KEY", "STORAGE_EMULATOR_HOST")
     names += ("NO_GCE_CHECK", "HTTPS_PROXY", "https_proxy", "NO_PROXY", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE")
+    names += ("IDENTITY_ENDPOINT", "MSI_SECRET", "SSL_CERT_DIR")
     wanted = dict.fromkeys(names, "a=b")
     assert kept(wanted | {"SPORE_SUPERVISOR": "7", "PYTHONPATH": "/elsewhere"}) == wanted
+
+
+def test_the_shells_proxy_replaces_one_in_the_other_letter_case(monkeypatch):
+    monkeypatch.setattr(os, "environ", {"HTTPS_PROXY": "new"})
+    assert kept({"https_proxy": "old", "no_proxy": "here"}) == {"no_proxy": "here"}
 
 
 @pytest.mark.parametrize(
