@@ -73,7 +73,7 @@ def pytest_addoption(parser):
 
 
 def selects_soak(config) -> bool:
-    return "soak" in config.option.markexpr
+    return "soak" in config.option.markexpr.replace("not soak", "")
 
 
 def pytest_sessionstart(session):

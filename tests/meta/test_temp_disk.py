@@ -34,7 +34,7 @@ def session_with(tier, markexpr):
 @pytest.mark.parametrize(("tier", "markexpr"), [("system", ""), (None, "soak"), (None, "soak and root")])
 def test_system_and_soak_tests_refuse_to_start_and_the_quick_tier_runs(monkeypatch, tier, markexpr):
     with_disk(monkeypatch, 98, 2)
-    conftest.pytest_sessionstart(session_with("quick", ""))
+    conftest.pytest_sessionstart(session_with("quick", "not soak"))
     with pytest.raises(pytest.UsageError, match=r"is 98\.0% full"):
         conftest.pytest_sessionstart(session_with(tier, markexpr))
 

@@ -21,7 +21,8 @@ over = threading.Event()
 threading.Thread(target=over.wait).start()
 raise_priority(sys.argv[1] == "supervised")
 print({os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")})
-print(open("/proc/self/autogroup").read().split()[-1])
+if os.path.exists("/proc/self/autogroup"):
+    print(open("/proc/self/autogroup").read().split()[-1])
 over.set()
 """
 
@@ -119,9 +120,8 @@ def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any
 
 @pytest.mark.system
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
-@pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="needs a kernel with autogroups")
 @pytest.mark.parametrize(("role", "session_nice"), [("leader", "-10"), ("supervised", "-10"), ("in a shell", "0")])
 def test_shutdown_raises_the_priority_of_every_thread_and_of_its_own_session_only(role, session_nice) -> None:
     parent = () if role == "leader" else ("sh", "-c", '"$@"; exit', "sh")
     said = subprocess.check_output([*parent, sys.executable, "-c", THREADS, role], text=True, start_new_session=True)
-    assert said.split() == ["{-10}", session_nice]
+    assert said.split() == (["{-10}", session_nice] if os.path.exists("/proc/self/autogroup") else ["{-10}"])
