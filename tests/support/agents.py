@@ -20,6 +20,7 @@ from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.ipc.client import Client
 
 GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
+PROBLEM_LINES_MAX = 15  # per agent, in the report of a failed test
 HOSTS: Mapping[str, Mapping[str, Any]] = {
     "a": {"provider": "one"},
     "b": {"provider": "two"},
@@ -52,10 +53,23 @@ def running(
     folder = Path(tempfile.mkdtemp(prefix="spore-agents-"))
     try:
         with LocalFleet(folder, hosts, stated, sections or {}, env or {}) as fleet:
-            started(fleet, *only)
-            yield fleet
+            try:
+                started(fleet, *only)
+                yield fleet
+            except Exception as failure:
+                failure.add_note(logged_problems(fleet))
+                raise
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def logged_problems(fleet: LocalFleet) -> str:
+    """Return each agent's last warnings, errors and traceback lines, because its log is deleted with the cluster."""
+    found = ["The agents' last warnings and errors:"]
+    for name, node in fleet.nodes.items():
+        problems = [line for line in lines(fleet, name) if "Z INFO " not in line] if node.log.exists() else []
+        found += [f"{name}: {line}" for line in problems[-PROBLEM_LINES_MAX:]]
+    return "\n".join(found)
 
 
 def started(fleet: LocalFleet, *names: str) -> None:
