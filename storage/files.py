@@ -1,7 +1,8 @@
 """`FileLayer`, a thin wrapper around the system calls that durability depends on.
 
 The WAL, staging and publication take a layer as an argument, so that tests can record or fail operations. Each method
-makes one system call, except that short writes are completed and long vectors are split.
+makes one system call, except that short writes are completed, long vectors are split, and an exclusive creation is
+repeated after EPERM.
 
 Methods raise `OSError` as the kernel reports it. Child processes do not inherit descriptors (O_CLOEXEC). The class has
 no state and is thread-safe; threads that share a descriptor must use `pread` and `pwrite`.
@@ -15,11 +16,12 @@ import fcntl
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from itertools import islice
 from pathlib import Path
+from typing import TypeVar
 
 WRITEV_BUFFERS_MAX = 1024  # IOV_MAX on Linux; a longer vector fails with EINVAL
 FICLONE = 0x40049409  # ioctl(2) _IOW(0x94, 9, int): share the extents of a whole file (btrfs, XFS, bcachefs)
@@ -31,6 +33,7 @@ SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x010
 SYNCFS_REPORTS_SINCE = (5, 8)  # older Linux kernels report no write errors from syncfs (sync(2), "NOTES")
 
 Bytes = bytes | bytearray | memoryview
+T = TypeVar("T")
 
 
 class FileLayer:
@@ -40,6 +43,8 @@ class FileLayer:
 
     def open(self, path: Path, flags: int, mode: int = 0o600) -> int:
         """Open a file. A newly created name is durable only after `fsync_dir` of its directory."""
+        if flags & os.O_EXCL:
+            return _create_exclusively(lambda: os.open(path, flags, mode))
         return os.open(path, flags, mode)
 
     def close(self, fd: int) -> None:
@@ -158,7 +163,7 @@ class FileLayer:
 
     def link(self, source: Path, target: Path) -> None:
         """Create a hard link; FileExistsError if the target exists. Durable after `fsync_dir`."""
-        os.link(source, target)
+        _create_exclusively(lambda: os.link(source, target))
 
     def rename_new(self, source: Path, target: Path) -> None:
         """Like `rename`, but FileExistsError if the target exists. EINVAL if unsupported, as on NFS."""
@@ -231,6 +236,20 @@ def write_synced(files: FileLayer, path: Path, content: bytes) -> None:
     with opened(files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644) as fd:
         files.write(fd, content)
         files.fsync(fd)
+
+
+def _create_exclusively(create: Callable[[], T]) -> T:
+    """Run a system call that creates a name, and raise FileExistsError if the name exists, even on sshfs.
+
+    SFTP 3 has no status for an existing file, so sshfs returns EPERM if another host creates the name just after the
+    kernel's lookup (sftp_error_to_errno in sshfs.c). The second call's lookup finds the name.
+    """
+    try:
+        return create()
+    except OSError as error:
+        if error.errno != errno.EPERM:
+            raise
+    return create()
 
 
 def _libc_error() -> OSError:

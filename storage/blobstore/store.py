@@ -138,8 +138,8 @@ def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
         files.link(temp_file, path)
     except FileExistsError:
         pass  # another node was first, so its UUID is used
-    except OSError:
-        files.rename(temp_file, path)  # a file system without hard links is not shared by several nodes
+    except OSError:  # no hard links; if this replaces another node's UUID, that node's health check restarts it
+        files.rename(temp_file, path)
     remove_if_there(files, temp_file)
     files.fsync_dir(own)
     return _read_id(files, path)

@@ -12,14 +12,18 @@ import shutil
 import sqlite3
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from threading import Barrier
 from typing import Any
 
 import pytest
 
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
+from storage.blobstore.store import open_store
+from storage.files import FileLayer
 from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, started, written
 from tests.support.live_files import dump_of, program
 from tests.support.sshd import Sshd, sshd_in
@@ -79,6 +83,22 @@ def sent_bytes(fleet: LocalFleet, node: str) -> int:
     found = re.search(rb"^spore_sent_payload_bytes(?:_total)? ([0-9.e+]+)$", done.stdout, re.MULTILINE)
     assert found, done.stdout[-500:]
     return int(float(found[1]))
+
+
+def test_hosts_that_create_a_store_at_the_same_time_agree_on_its_uuid(sshd: Sshd, tmp_path: Path) -> None:
+    together = Barrier(2, timeout=GENEROUS_SECONDS)
+
+    class Racing(FileLayer):
+        def write(self, fd, payload):
+            together.wait()  # both hosts have found no UUID
+            return super().write(fd, payload)
+
+    (folder := tmp_path / "shared").mkdir()
+    with mounted(sshd, folder, tmp_path / "c") as at_c, mounted(sshd, folder, tmp_path / "d") as at_d:
+        for root in map(str, range(30)):
+            with ThreadPoolExecutor(2) as hosts:
+                stores = hosts.map(open_store, (at_c / root, at_d / root), "cd", (Racing(), Racing()))
+            assert {store.uuid for store in stores} == {open_store(folder / root, "b", FileLayer()).uuid}
 
 
 def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_serves(

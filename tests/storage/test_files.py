@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import storage.files
+from node.mirror.endpoint.folder import link_or_rename
 from storage.files import FileLayer
 from tests.support.loop_disks import loop_disk
 
@@ -36,6 +37,29 @@ def test_short_writes_are_finished(fd: int, monkeypatch: pytest.MonkeyPatch) -> 
     assert files.writev(fd, [b"a" * 5, b"", b"b" * 20, b"c"]) == 26
     assert files.pwrite(fd, b"0123456789", 30) == 10
     assert files.pread(fd, 100, 0) == b"a" * 5 + b"b" * 20 + b"c" + bytes(4) + b"0123456789"
+
+
+@pytest.mark.parametrize(
+    ("call", "create"),
+    [
+        ("link", FileLayer().link),
+        ("open", lambda _, target: FileLayer().open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL)),
+        ("link", lambda source, target: link_or_rename(None, source, None, target, linked=True)),
+    ],
+)
+def test_a_race_that_sshfs_reports_as_eperm_raises_file_exists(tmp_path: Path, monkeypatch, call, create) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.write_bytes(b"ours")
+
+    def lose_the_race(*_, **__):
+        monkeypatch.undo()
+        target.write_bytes(b"theirs")
+        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(os, call, lose_the_race)
+    with pytest.raises(FileExistsError):
+        create(source, target)
+    assert (source.read_bytes(), target.read_bytes()) == (b"ours", b"theirs")
 
 
 def test_a_link_never_replaces_and_a_rename_does(tmp_path: Path) -> None:

@@ -60,7 +60,7 @@ def descend(start: int | None, path: str, make: bool = False) -> int:
 
 def link_or_rename(above: int, name: str, into: int, other: str, linked: bool) -> None:
     """Rename a file. With `linked`, try a hard link first, so that the original name is never missing."""
-    if linked:
+    for _ in range(2 if linked else 0):  # sshfs can report an existing name as EPERM at the first attempt
         try:
             os.link(name, other, src_dir_fd=above, dst_dir_fd=into, follow_symlinks=False)
             return
