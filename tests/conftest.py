@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 
 from node.demo.local_fleet import LocalFleet
 from node.host.fast_start import YOUNG_OBJECTS_MAX
-from tests.support import forkserver, released, temp_disk
+from tests.support import agents, forkserver, released, temp_disk
 from tests.support.paths import ROOT
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
@@ -116,8 +116,10 @@ def pytest_collection_finish():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
-    """Turn a skip into a failure in the quick tier and in CI, where every test must run."""
+    """Turn a skip into a failure in the quick tier and in CI, where every test must run. Add logs to failures."""
     report = yield
     if report.skipped and (item.config.option.tier == "quick" or os.environ.get("CI")):
         report.outcome, report.longrepr = "failed", f"this test must not be skipped here: {report.longrepr[-1]}"
+    if report.failed:
+        report.sections += [(str(fleet.folder), agents.logged_problems(fleet)) for fleet in agents.CLUSTERS]
     return report

@@ -21,6 +21,7 @@ from node.ipc.client import Client
 
 GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
 PROBLEM_LINES_MAX = 15  # per agent, in the report of a failed test
+CLUSTERS: list[LocalFleet] = []  # running now; conftest.py reports the logs of those that fixtures own
 HOSTS: Mapping[str, Mapping[str, Any]] = {
     "a": {"provider": "one"},
     "b": {"provider": "two"},
@@ -53,12 +54,15 @@ def running(
     folder = Path(tempfile.mkdtemp(prefix="spore-agents-"))
     try:
         with LocalFleet(folder, hosts, stated, sections or {}, env or {}) as fleet:
+            CLUSTERS.append(fleet)
             try:
                 started(fleet, *only)
                 yield fleet
-            except Exception as failure:
+            except BaseException as failure:  # includes `pytest.fail` and timeouts
                 failure.add_note(logged_problems(fleet))
                 raise
+            finally:
+                CLUSTERS.remove(fleet)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
