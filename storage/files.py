@@ -181,7 +181,7 @@ class FileLayer:
 
     def mkdir(self, path: Path, mode: int = 0o700) -> None:
         """Create one directory. Durable after `fsync_dir` of its parent."""
-        os.mkdir(path, mode)
+        _create_exclusively(lambda: os.mkdir(path, mode))
 
     def rmdir(self, path: Path) -> None:
         os.rmdir(path)

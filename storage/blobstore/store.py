@@ -1,8 +1,9 @@
 """A store: the `.spore/` directory below a root, with its UUID and its paths.
 
 Nodes that share a root share one store. The first node writes the UUID by linking a complete file into place, so nodes
-that start together agree on it. Per-node directories, and the files in a shared `versions/`, carry the node's name,
-because each node removes only its own files.
+that start together agree on it. Without hard links, one node can replace another's UUID; the other node then restarts
+and reads the new one. Per-node directories, and the files in a shared `versions/`, carry the node's name, because each
+node removes only its own files.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from uuid import UUID, uuid4
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
-from storage.blobstore.safe_paths import ensure_folder, remove_if_there
+from storage.blobstore.safe_paths import ensure_folder, entry_status, remove_if_there
 from storage.errors import StoreRejectedError, failure
 from storage.files import FileLayer, opened, write_synced
 
@@ -138,8 +139,9 @@ def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
         files.link(temp_file, path)
     except FileExistsError:
         pass  # another node was first, so its UUID is used
-    except OSError:  # no hard links; if this replaces another node's UUID, that node's health check restarts it
-        files.rename(temp_file, path)
+    except OSError:  # for example, the file system has no hard links
+        if entry_status(files, path) is None:
+            files.rename(temp_file, path)
     remove_if_there(files, temp_file)
     files.fsync_dir(own)
     return _read_id(files, path)

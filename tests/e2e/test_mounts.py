@@ -12,7 +12,7 @@ import shutil
 import sqlite3
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import Barrier
@@ -97,8 +97,9 @@ def test_hosts_that_create_a_store_at_the_same_time_agree_on_its_uuid(sshd: Sshd
     with mounted(sshd, folder, tmp_path / "c") as at_c, mounted(sshd, folder, tmp_path / "d") as at_d:
         for root in map(str, range(30)):
             with ThreadPoolExecutor(2) as hosts:
-                stores = hosts.map(open_store, (at_c / root, at_d / root), "cd", (Racing(), Racing()))
-            assert {store.uuid for store in stores} == {open_store(folder / root, "b", FileLayer()).uuid}
+                opening = [hosts.submit(open_store, at / root, at.name, Racing()) for at in (at_c, at_d)]
+                uuids = {each.result().uuid for each in as_completed(opening)}
+            assert uuids == {open_store(folder / root, "b", FileLayer()).uuid}
 
 
 def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_serves(

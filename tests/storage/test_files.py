@@ -44,6 +44,7 @@ def test_short_writes_are_finished(fd: int, monkeypatch: pytest.MonkeyPatch) -> 
     [
         ("link", FileLayer().link),
         ("open", lambda _, target: FileLayer().open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL)),
+        ("mkdir", lambda _, target: FileLayer().mkdir(target)),
         ("link", lambda source, target: link_or_rename(None, source, None, target, linked=True)),
     ],
 )

@@ -49,6 +49,18 @@ def test_members_that_open_a_shared_root_together_agree_on_one_uuid(tmp_path: Pa
     assert not [name for name in os.listdir(tmp_path / "files/.spore") if name.endswith(".new")]
 
 
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EIO])
+def test_a_failed_link_does_not_replace_the_uuid_of_a_node_that_was_first(tmp_path: Path, code: int) -> None:
+    first = []
+
+    class Overtaken(FileLayer):
+        def link(self, source, target):
+            first.append(open_store(tmp_path, "node-a", FileLayer()).uuid)
+            raise OSError(code, os.strerror(code))
+
+    assert [open_store(tmp_path, "node-b", Overtaken()).uuid] == first
+
+
 @pytest.mark.parametrize("content", [b"", b"not a uuid", b"\xff\xfe", b"x" * 4096])
 def test_a_corrupt_store_file_is_rejected_with_advice(tmp_path: Path, content: bytes) -> None:
     open_store(tmp_path / "files", "node-a", FileLayer())
