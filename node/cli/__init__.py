@@ -16,10 +16,12 @@ import io
 import sys
 
 from node.host.fast_start import prepare_process
+from node.host.thread_errors import ignore_daemon_errors_at_exit
 
 
 def main() -> None:
     prepare_process()
+    ignore_daemon_errors_at_exit()
     from node.cli.app import spore
 
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":

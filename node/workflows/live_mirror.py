@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+from node.host.thread_errors import ignore_daemon_errors_at_exit
 from node.ipc.errors import CommandError
 from node.mirror.destination import DestinationSync, listed, warnings_of
 from node.mirror.endpoint.sender import Outcome
@@ -30,6 +31,7 @@ def main() -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
+    ignore_daemon_errors_at_exit()
     registered = Registered(Path(sys.argv[1]))
     for _ in statuses(registered, take_over=bool(sys.argv[2:])):
         if os.fstat(1).st_size > LOG_BYTES_MAX:

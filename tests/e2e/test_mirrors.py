@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -36,6 +37,7 @@ from tests.support.agents import (
     written,
 )
 from tests.support.mirrors import git, live, read, ssh_command, until_equal, workspace, write
+from tests.support.paths import ROOT
 from tests.support.sshd import sshd_in
 
 pytestmark = pytest.mark.processes
@@ -99,6 +101,34 @@ def test_an_impossible_mirror_fails_with_a_one_line_error(
 ) -> None:
     done = fleet.spore("desk", *(word.format(source) for word in words), check=False)
     assert (done.returncode, says in one_sentence(done.stderr)) == (code, True), done.stderr
+
+
+# Registered first, this handler runs after asyncinotify has closed its descriptor, and wakes the watcher.
+SAVE_AT_EXIT = """
+import atexit, pathlib, threading, spore_command
+
+def save():
+    watchers = [thread for thread in threading.enumerate() if thread.name.endswith("(watch)")]
+    pathlib.Path({path!r}).write_text("saved")
+    for watcher in watchers:
+        watcher.join({seconds})
+    print("a watcher still runs" if any(watcher.is_alive() for watcher in watchers) else "the watchers ended")
+
+atexit.register(save)
+spore_command.main()
+"""
+
+
+def test_a_save_while_the_mirror_exits_prints_no_traceback(fleet: LocalFleet, source: Path) -> None:
+    program = SAVE_AT_EXIT.format(path=str(source / "late.py"), seconds=GENEROUS_SECONDS)
+    command = [sys.executable, "-c", program, *fleet.command("desk", "mirror", f"{source}/", "gpu-1:exit")[3:]]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            until_equal(fleet, source, workspace(fleet, "gpu-1") / "exit")
+        finally:
+            process.terminate()
+        output, errors = process.communicate()
+    assert (process.returncode, errors, output.splitlines()[-1]) == (0, "", "the watchers ended")
     assert mirrors(fleet, "desk") == []
 
 

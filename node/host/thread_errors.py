@@ -1,0 +1,21 @@
+"""Keeps the errors that a process's own exit causes in its daemon threads out of its output."""
+
+from __future__ import annotations
+
+import threading
+
+
+def ignore_daemon_errors_at_exit() -> None:
+    """Report a daemon thread's uncaught exception only while the main thread runs.
+
+    Daemon threads keep running during the `atexit` handlers, which close what those threads use. For example,
+    asyncinotify closes its descriptor through `weakref.finalize`, which also runs at exit
+    (https://docs.python.org/3/library/weakref.html#weakref.finalize). The process already has its result by then.
+    """
+    report = threading.excepthook
+
+    def report_unless_exiting(failure: threading.ExceptHookArgs) -> None:
+        if threading.main_thread().is_alive() or not threading.current_thread().daemon:
+            report(failure)
+
+    threading.excepthook = report_unless_exiting
