@@ -1,4 +1,4 @@
-"""Keeps the errors that a process's own exit causes in its daemon threads out of its output."""
+"""Suppresses tracebacks from daemon threads while the process exits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ def ignore_daemon_errors_at_exit() -> None:
 
     Daemon threads keep running during the `atexit` handlers, which close what those threads use. For example,
     asyncinotify closes its descriptor through `weakref.finalize`, which also runs at exit
-    (https://docs.python.org/3/library/weakref.html#weakref.finalize). The process already has its result by then.
+    (https://docs.python.org/3/library/weakref.html#weakref.finalize). The exit status is already set by then.
     """
     report = threading.excepthook
 

@@ -101,21 +101,27 @@ def test_an_impossible_mirror_fails_with_a_one_line_error(
 ) -> None:
     done = fleet.spore("desk", *(word.format(source) for word in words), check=False)
     assert (done.returncode, says in one_sentence(done.stderr)) == (code, True), done.stderr
+    assert mirrors(fleet, "desk") == []
 
 
-# Registered first, this handler runs after asyncinotify has closed its descriptor, and wakes the watcher.
+# atexit runs handlers in reverse order, so `save` runs after asyncinotify has closed its descriptor. The write wakes
+# the watcher.
 SAVE_AT_EXIT = """
-import atexit, pathlib, threading, spore_command
+import atexit, pathlib, threading
 
+@atexit.register
 def save():
-    watchers = [thread for thread in threading.enumerate() if thread.name.endswith("(watch)")]
+    (watcher,) = watchers
     pathlib.Path({path!r}).write_text("saved")
-    for watcher in watchers:
-        watcher.join({seconds})
-    print("a watcher still runs" if any(watcher.is_alive() for watcher in watchers) else "the watchers ended")
+    watcher.join({seconds})
+    print("the watcher still runs" if watcher.is_alive() else "the watcher ended")
 
-atexit.register(save)
-spore_command.main()
+from node.cli import main
+from node.mirror.mirror import Source
+
+watchers, watch = [], Source.watch
+Source.watch = lambda source: (watchers.append(threading.current_thread()), watch(source))
+main()
 """
 
 
@@ -125,10 +131,12 @@ def test_a_save_while_the_mirror_exits_prints_no_traceback(fleet: LocalFleet, so
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             until_equal(fleet, source, workspace(fleet, "gpu-1") / "exit")
-        finally:
             process.terminate()
-        output, errors = process.communicate()
-    assert (process.returncode, errors, output.splitlines()[-1]) == (0, "", "the watchers ended")
+            output, errors = process.communicate(timeout=2 * GENEROUS_SECONDS)
+        finally:
+            process.kill()
+    assert (process.returncode, errors) == (0, "")
+    assert "the watcher ended" in output
     assert mirrors(fleet, "desk") == []
 
 
