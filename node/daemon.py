@@ -16,6 +16,7 @@ import sqlite3
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -126,12 +127,26 @@ def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEv
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         problem = context.get("exception")
+        if _is_repeated_close(problem):
+            return
         if problem is not None:
             sentence = f"{context['message']}: {type(problem).__name__}: {problem}"
             report(Report("error", "fault", sentence))
         loop.default_exception_handler(context)
 
     return handle
+
+
+def _is_repeated_close(problem: BaseException | None) -> bool:
+    """Whether asyncio failed to close a transport that it had already closed completely.
+
+    It closes twice if a write fails in `resume_writing`, where TLS sends its backlog to a peer that may have just
+    disconnected (https://github.com/python/cpython/issues/156512).
+    """
+    if not isinstance(problem, AttributeError) or problem.obj is not None:
+        return False
+    raised_in = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(problem.__traceback__)][-1:]
+    return raised_in == ["_SelectorTransport._call_connection_lost"]
 
 
 @contextlib.contextmanager

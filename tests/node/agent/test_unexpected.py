@@ -11,6 +11,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -140,6 +141,43 @@ def test_an_unawaited_exception_is_reported_as_a_fault(caplog: pytest.LogCapture
         Report("error", "fault", "Task exception was never retrieved: OSError: the cable was cut"),
     ]
     assert "Traceback" in caplog.text
+
+
+@pytest.mark.parametrize("buggy", [False, True])
+def test_a_disconnect_while_a_backlog_is_sent_is_no_fault(buggy: bool, caplog: pytest.LogCaptureFixture) -> None:
+    reports: list[Report] = []
+    lost: list[Exception | None] = []
+    ours, theirs = socket.socketpair()
+
+    class Sender(asyncio.Protocol):
+        def resume_writing(self) -> None:  # like asyncio's TLS protocol
+            theirs.close()
+            self.transport.write(b"backlog")
+
+        def connection_lost(self, exc: Exception | None) -> None:
+            lost.append(exc)
+            if buggy:
+                exc = None
+                exc.close()
+
+    async def body() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(unexpected(reports.append))
+        transport, sender = await loop.create_connection(Sender, sock=ours)
+        sender.transport = transport
+        transport.set_write_buffer_limits(0)
+        transport.write(bytes(4 << 20))
+        theirs.setblocking(False)
+        while not lost:
+            with suppress(OSError):
+                theirs.recv(1 << 20)
+            await asyncio.sleep(0)
+        await asyncio.sleep(0)
+
+    asyncio.run(body())
+    assert (len(lost), ours.fileno()) == (1, -1)
+    assert [report.event for report in reports] == ["fault"] * buggy
+    assert ("Traceback" in caplog.text) == buggy
 
 
 def test_a_traceback_in_a_log_is_reported_completely() -> None:
