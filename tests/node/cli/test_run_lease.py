@@ -1,0 +1,35 @@
+"""The thread that renews the lease of `spore run`."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from node.ipc.errors import CommandError
+from node.workflows.run import lease as leases
+
+
+@pytest.mark.parametrize("holds_until_release", [2, 3])
+def test_the_return_of_the_agent_is_reported_only_during_the_run(
+    holds_until_release: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: list[str] = []
+    asked: list[str] = []
+    lease = leases.Lease(tmp_path, "run", said.append, revive=pytest.fail, on_taken=pytest.fail)
+
+    def ask(command: str, **_: object) -> dict[str, object]:
+        asked.append(command)
+        if len(asked) == 1:
+            raise CommandError("no agent")
+        if len(asked) == holds_until_release:
+            lease.release("done", 0, last=True)
+        return {"deadline": 0, "taken_by": ""}
+
+    monkeypatch.setattr(leases, "Client", lambda *_: nullcontext(SimpleNamespace(ask=ask)))
+    monkeypatch.setattr(leases, "RETRY_SECONDS", 0)
+    lease._renew(stopping=lambda: False)
+    assert said[0] == "new saves are not protected: no agent"
+    assert said[1:] == ["the agent is back, and new saves are protected again"] * (holds_until_release - 2)
