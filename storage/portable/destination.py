@@ -131,8 +131,8 @@ def new_folder(target: Path, sync: Callable[[Path], None] = fsync_tree) -> Itera
     if os.path.lexists(target) and (target.is_symlink() or not target.is_dir() or os.listdir(target)):
         raise DestinationError(f"{target} already exists; name a new directory", "conflict")
     temp_folder = _temp_name(target)
-    temp_folder.mkdir()
     try:
+        temp_folder.mkdir()
         yield temp_folder
         sync(temp_folder)
         _commit(temp_folder, target)

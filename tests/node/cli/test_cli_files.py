@@ -15,6 +15,7 @@ from node.workflows.progress import Position, ProgressLine
 from node.workflows.put.pipeline import Terms
 from node.workflows.put.sources import Source
 from protocol.chunks import digest_of
+from storage.portable.destination import new_folder
 from tests.support.command_line import (
     Agent,
     agent_fixture,  # noqa: F401 - fixture
@@ -281,6 +282,40 @@ def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
     getting.communicate(timeout=60)
     assert getting.returncode == 1
     assert sorted(os.listdir()) == before
+
+
+INTERRUPT_IN_EXEC = """
+import signal, sys
+
+def trace(frame, event, argument):
+    code = frame.f_code
+    if (code.co_filename, code.co_name) == ("<string>", "<module>") and "node.workflows.get.download" in sys.modules:
+        signal.raise_signal(signal.SIGINT)
+
+sys.settrace(trace)
+"""
+
+
+def test_an_interrupt_in_generated_code_gives_the_usual_exit_code(agent: Agent, tmp_path: Path) -> None:
+    name = put(agent, "a", b"weights")
+    (tmp_path / "sitecustomize.py").write_text(INTERRUPT_IN_EXEC)
+    path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    getting = process("get", name, env=os.environ | {"PYTHONPATH": path})
+    _, errors = getting.communicate(timeout=60)
+    assert errors.endswith(b"[cancelled]\n")
+    assert getting.returncode == 1
+
+
+def test_an_interrupt_in_mkdir_leaves_no_temp_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(path: Path) -> None:
+        os.mkdir(path)
+        raise KeyboardInterrupt
+
+    before = sorted(tmp_path.iterdir())
+    monkeypatch.setattr(Path, "mkdir", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        new_folder(tmp_path / "target").__enter__()
+    assert sorted(tmp_path.iterdir()) == before
 
 
 # --- progress ---
