@@ -138,9 +138,9 @@ def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEv
 
 
 def _is_repeated_close(problem: BaseException | None) -> bool:
-    """Whether asyncio failed to close a transport that it had already closed completely.
+    """Whether the error comes from asyncio closing a transport a second time.
 
-    It closes twice if a write fails in `resume_writing`, where TLS sends its backlog to a peer that may have just
+    asyncio does so if a write fails in `resume_writing`, where TLS sends its backlog to a peer that may have just
     disconnected (https://github.com/python/cpython/issues/156512).
     """
     if not isinstance(problem, AttributeError) or problem.obj is not None:

@@ -70,8 +70,11 @@ class Lease:
                 with Client(self._directory, ANSWER_SECONDS) as client:
                     while not (self._ended.is_set() or self.taken):
                         known = {"stopping": stopping(), "deadline": self.notice.deadline if self.notice else 0}
-                        self._hear(client.ask("run_hold", run=self.run, token=self.token, **known))
-                        if lost_at and not self._ended.is_set():
+                        news = client.ask("run_hold", run=self.run, token=self.token, **known)
+                        if self._ended.is_set():
+                            return
+                        self._hear(news)
+                        if lost_at:
                             self._say("the agent is back, and new saves are protected again")
                         lost_at = 0.0
             except (CommandError, TimeoutError) as error:

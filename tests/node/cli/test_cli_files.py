@@ -284,6 +284,7 @@ def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
     assert sorted(os.listdir()) == before
 
 
+# Sends SIGINT when `get` first runs generated code, such as the methods of a dataclass.
 INTERRUPT_IN_EXEC = """
 import signal, sys
 

@@ -11,10 +11,12 @@ import pytest
 from node.ipc.errors import CommandError
 from node.workflows.run import lease as leases
 
+BACK = "the agent is back, and new saves are protected again"
 
-@pytest.mark.parametrize("holds_until_release", [2, 3])
-def test_the_return_of_the_agent_is_reported_only_during_the_run(
-    holds_until_release: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+
+@pytest.mark.parametrize(("holds_until_release", "later"), [(2, []), (3, [BACK])])
+def test_responses_after_the_end_of_the_run_are_ignored(
+    holds_until_release: int, later: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
     asked: list[str] = []
@@ -26,10 +28,10 @@ def test_the_return_of_the_agent_is_reported_only_during_the_run(
             raise CommandError("no agent")
         if len(asked) == holds_until_release:
             lease.release("done", 0, last=True)
+            return {"deadline": 0, "taken_by": "the next writer"}
         return {"deadline": 0, "taken_by": ""}
 
     monkeypatch.setattr(leases, "Client", lambda *_: nullcontext(SimpleNamespace(ask=ask)))
     monkeypatch.setattr(leases, "RETRY_SECONDS", 0)
     lease._renew(stopping=lambda: False)
-    assert said[0] == "new saves are not protected: no agent"
-    assert said[1:] == ["the agent is back, and new saves are protected again"] * (holds_until_release - 2)
+    assert said == ["new saves are not protected: no agent", *later]
