@@ -14,6 +14,7 @@ import pytest
 from node.config import load_fleet
 from node.demo.game import SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet
+from simulations.compat.released import COMMIT
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -29,7 +30,7 @@ from tests.support.agents import (
 from tests.support.checkpoints import COMPLETE
 from tests.support.folders import write_folder
 from tests.support.paths import ROOT
-from tests.support.released import keep_released, python, released_spore, upgrade
+from tests.support.released import WITH_DIRECTORIES, keep_released, python, released_spore, unpacked, upgrade
 
 pytestmark = pytest.mark.processes
 FOUR = {**HOSTS, "d": {"provider": "four"}}
@@ -54,8 +55,10 @@ def runs(fleet: LocalFleet, node: str) -> Path:
     return Path(os.readlink(f"/proc/{process.pid}/cwd"))
 
 
-def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(released_code: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", [COMMIT, WITH_DIRECTORIES], ids=lambda commit: commit[:7])
+def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(commit: str, tmp_path: Path) -> None:
     """Each half replicates what the other accepts, and each version can use the data directory that the other left."""
+    released_code = unpacked(tmp_path / "released", commit=commit)
     models = {f"models/{node}.pth": os.urandom(300_000) for node in FOUR}
     usual = {"models/run/best.safetensors": os.urandom(300_000)}  # the released default patterns do not match this path
     with half_upgraded(released_code, flush_seconds=25) as fleet:  # time for exit code 0 on a busy machine
@@ -63,7 +66,10 @@ def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(released_co
             written(fleet, Path(path).stem, path, model)
         written(fleet, "c", *usual, *usual.values())
         models |= usual
-        hidden_got_by_the_released(fleet, released_code, tmp_path)
+        if commit == COMMIT:
+            hidden_got_by_the_released(fleet, released_code, tmp_path)
+        else:  # all agents support directory artifacts, so a checkpoint's files do not replicate one by one
+            directories_got_by_the_other_half(fleet, released_code, tmp_path)
         put_by_each_half_and_got_by_the_other(fleet, released_code, tmp_path)
         games = played(fleet, "b")
         fleet.kill("b")
@@ -150,6 +156,17 @@ def hidden_got_by_the_released(fleet: LocalFleet, code: Path, folder: Path) -> N
     durable(fleet, "a", "checkpoint/checkpoints/step-7/.metadata")
     released_spore(fleet, code, "a", "get", "checkpoint/checkpoints/step-7/.metadata", "-o", str(folder / "metadata"))
     assert (folder / "metadata").read_bytes() == b"which shard has what"
+
+
+def directories_got_by_the_other_half(fleet: LocalFleet, code: Path, folder: Path) -> None:
+    for node in ("a", "d"):
+        write_folder(fleet.nodes[node].root / f"checkpoints/{node}/checkpoint-500", CHECKPOINT)
+    for node, origin in (("a", "d"), ("d", "a")):
+        name, copy = f"checkpoint/checkpoints/{origin}/checkpoint-500", folder / f"from-{origin}"
+        durable(fleet, node, name)
+        spore = partial(released_spore, fleet, code) if node in RELEASED else fleet.spore
+        spore(node, "get", name, "-o", str(copy))
+        assert {path: (copy / path).read_bytes() for path in CHECKPOINT} == CHECKPOINT
 
 
 def played(fleet: LocalFleet, node: str) -> int:

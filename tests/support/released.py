@@ -15,6 +15,7 @@ from simulations.compat.history import sources
 from simulations.compat.released import COMMIT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
+WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
 BEFORE_STREAMS = "7074e55a"  # release 0.2.0
 WITH_STREAMS = "8068889e"  # release 0.3.0
 
