@@ -16,13 +16,14 @@ import re
 import shutil
 import signal
 import socket
+import sqlite3
 import sys
 import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -72,6 +73,8 @@ TRACEBACK = "Traceback (most recent call last)"
 TRACEBACK_WORDS, TRACEBACK_LINES_MAX = 2, 200  # lines of context before a traceback; lines after its start
 LOGGED = re.compile(r"\d{4}-\d\d-\d\dT\S+Z ")  # the start of an agent's log line
 FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # log text that a kill never justifies
+WHOLE_DATABASE_BYTES_MAX = 8 << 20  # see docs/guides/sqlite.md
+SQLITE_HEADER_BYTES = 100  # each copy has its own journal mode and change counter
 SETTLE_SECONDS = 240.0  # time for all accepted data to become durable once every agent is up; reached only on a failure
 
 
@@ -400,11 +403,22 @@ def _hashes(fleet: LocalFleet, name: str) -> dict[Path, str]:
 
 
 def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
-    """Report published copies of the database that are not a version in their node's manifest."""
+    """Report published copies of the database that are not a version in their node's manifest.
+
+    A long run grows the database beyond the size that has whole versions. Its copies must then equal the source.
+    """
+    with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
+        source = connection.serialize()
     for name in (name for name in HOSTS if name != WRITER):
         copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
         known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
-        if copy.exists() and blake3(copy.read_bytes()).hexdigest() not in known:
+        if not copy.exists():
+            continue
+        content = copy.read_bytes()
+        if len(content) > WHOLE_DATABASE_BYTES_MAX:
+            if content[SQLITE_HEADER_BYTES:] != source[SQLITE_HEADER_BYTES:]:
+                yield f"the copy of {DATABASE} at {name} differs from its source"
+        elif blake3(content).hexdigest() not in known:
             yield f"the copy of {DATABASE} at {name} is not a recorded version"
 
 
