@@ -29,9 +29,8 @@ from storage.segments.format import LOG
 if TYPE_CHECKING:
     from node.live.follower import Follower, Shared
 
-WHOLE_BYTES_MAX = (
-    8 << 20
-)  # a smaller file is also copied whole, which is cheap and gives its holders an ordinary replica
+# a smaller file is also copied whole, which is cheap and gives its holders an ordinary replica
+WHOLE_BYTES_MAX = 8 << 20
 OVERDUE_SECONDS = 2.0  # a change to a database in WAL mode is in a snapshot well before this
 MEETING_SECONDS = 15.0  # after a start; a session with every member that is up takes about one
 QUICK_THREADS, SLOW_THREADS = 2, 2

@@ -36,8 +36,10 @@ from blake3 import blake3
 from node.demo.game import SelfPlay
 from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.ingest.open_files import SIZE_BYTES_MIN
+from node.ingest.sqlite.snapshot import HEADER_BYTES
 from node.ipc.client import Client, request_line
 from node.ipc.errors import AgentResponseError, CommandError
+from node.live.files import WHOLE_BYTES_MAX
 from tests.support.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
 from tests.support.tallies import (
     AIMED_CHUNKS_MAX,
@@ -73,8 +75,6 @@ TRACEBACK = "Traceback (most recent call last)"
 TRACEBACK_WORDS, TRACEBACK_LINES_MAX = 2, 200  # lines of context before a traceback; lines after its start
 LOGGED = re.compile(r"\d{4}-\d\d-\d\dT\S+Z ")  # the start of an agent's log line
 FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # log text that a kill never justifies
-WHOLE_DATABASE_BYTES_MAX = 8 << 20  # see docs/guides/sqlite.md
-SQLITE_HEADER_BYTES = 100  # each copy has its own journal mode and change counter
 SETTLE_SECONDS = 240.0  # time for all accepted data to become durable once every agent is up; reached only on a failure
 
 
@@ -407,16 +407,17 @@ def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
 
     A long run grows the database beyond the size that has whole versions. Its copies must then equal the source.
     """
-    with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
-        source = connection.serialize()
     for name in (name for name in HOSTS if name != WRITER):
         copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
         known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
         if not copy.exists():
             continue
         content = copy.read_bytes()
-        if len(content) > WHOLE_DATABASE_BYTES_MAX:
-            if content[SQLITE_HEADER_BYTES:] != source[SQLITE_HEADER_BYTES:]:
+        if len(content) > WHOLE_BYTES_MAX:
+            with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
+                source = connection.serialize()
+            # each copy has its own journal mode and change counter
+            if content[HEADER_BYTES:] != source[HEADER_BYTES:]:
                 yield f"the copy of {DATABASE} at {name} differs from its source"
         elif blake3(content).hexdigest() not in known:
             yield f"the copy of {DATABASE} at {name} is not a recorded version"
