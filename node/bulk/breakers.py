@@ -1,7 +1,7 @@
 """Thread-safe circuit breakers, one per peer and transport: `protocol.links.breakers` with a clock and a lock.
 
-A transport calls `admits` before it dials and reports the result afterwards. A rejection by the peer counts as a
-success, because the transport worked.
+A transport calls `admits` before it dials and reports the result afterwards. It calls `ended` in every case. A
+rejection by the peer counts as a success, because the transport worked.
 """
 
 from __future__ import annotations
@@ -49,10 +49,15 @@ class CircuitBreakers:
         with self._lock:
             self._breakers.on_failure(peer, transport, reason_for(why), self._now_ms(), self._chance)
 
+    def ended(self, peer: NodeId, transport: str) -> None:
+        """Release the trial of a half-open breaker. The attempt's result, if it has one, may come before or after."""
+        with self._lock:
+            self._breakers.on_attempt_end(peer, transport, self._now_ms())
+
     def on_sign_of_life(self, peer: NodeId) -> None:
         """Allow an immediate retry of all transports, because a session with the peer was established."""
         with self._lock:
-            self._breakers.on_sign_of_life(peer, self._now_ms())
+            self._breakers.on_sign_of_life(peer)
 
     def facts(self) -> list[dict[str, str | int | float]]:
         """Return, for `status`, every breaker with a failure since its last success."""

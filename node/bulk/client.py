@@ -157,7 +157,11 @@ class Connections:
             raise CircuitOpenError(why)
         connection = None if fresh else self._take_kept(peer)
         if connection is None:
-            connection = self._dial(peer, job)
+            try:
+                connection = self._dial(peer, job)
+            except BaseException:
+                self.breakers.ended(peer, P2P_HTTP)
+                raise
         try:
             job.adopt(connection.stream)
         except TransferCancelledError:
@@ -168,6 +172,7 @@ class Connections:
     def give_back(self, connection: Connection, job: Job) -> None:
         """Return a connection to the pool. Its last response must have been read completely."""
         job.release(connection.stream)
+        self.breakers.ended(connection.peer, P2P_HTTP)
         connection.reused, connection.idle_since = True, time.monotonic()
         with self._lock:
             kept = self._kept.setdefault(connection.peer, [])
@@ -194,6 +199,7 @@ class Connections:
 
     def drop(self, connection: Connection, job: Job) -> None:
         job.release(connection.stream)
+        self.breakers.ended(connection.peer, P2P_HTTP)
         connection.stream.close()
 
     def prune(self) -> None:

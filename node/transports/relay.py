@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 
-from node.bulk.client import Connection
+from node.bulk.client import CircuitOpenError, Connection, UnreachableError
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.transports.base import FetchRequest, TransportContext
@@ -51,6 +51,8 @@ class Relay:
             return why
         except (StreamBrokenError, RelayRejectedError) as error:
             request.job.raise_if_cancelled()
+            if isinstance(error, UnreachableError) and not isinstance(error, CircuitOpenError):
+                self._context.connections.failed(node, error)
             return sentence_of(error)
 
     def _wait_until_fetched(self, request: FetchRequest, node: NodeId) -> None:

@@ -59,6 +59,8 @@ class Rsync:
             return f"{node} over rsync: {error}"
         except (ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
+        finally:
+            self._circuit_breakers.ended(node, RSYNC)
 
     def _report_if_corrupt(self, request: FetchRequest, node: NodeId, why: Reason) -> str:
         """Report the source if the download failed verification."""

@@ -6,8 +6,8 @@
       └──────────────────────────────────────────── it succeeded ───────┘
 
 An open breaker saves transfers the timeouts of a broken transport. Its wait doubles after each failed attempt, up to
-`WAIT_MS_MAX`, with jitter so that nodes do not retry together. An attempt without a result counts as lost after
-`TRY_MS_MAX`.
+`WAIT_MS_MAX`, with jitter so that nodes do not retry together. A half-open breaker admits the next attempt when its
+trial ends without a result, or after `TRY_MS_MAX`. A new session closes the peer's breakers until the next failure.
 """
 
 from __future__ import annotations
@@ -84,11 +84,20 @@ class Breakers:
         self._known[peer, transport] = Breaker(failures, waits, until_ms, why=reason)
         self._bound()
 
-    def on_sign_of_life(self, peer: NodeId, now_ms: int) -> None:
-        """Let the open breakers of a peer admit an attempt at once."""
+    def on_attempt_end(self, peer: NodeId, transport: str, now_ms: int) -> None:
+        """Admit another trial if the last one has reported no result, for example because it was cancelled."""
+        breaker = self._known.get((peer, transport))
+        if breaker is not None and breaker.trying:
+            self._known[peer, transport] = replace(breaker, until_ms=now_ms, trying=False)
+
+    def on_sign_of_life(self, peer: NodeId) -> None:
+        """Close the breakers of a peer. One more failure opens them again, and their wait keeps doubling.
+
+        With a single trial, a restarted peer would get one transfer, and all others would fail until it had finished.
+        """
         for key, breaker in self._known.items():
-            if key[0] == peer and breaker.phase(now_ms) is Phase.OPEN:
-                self._known[key] = Breaker(breaker.failures, breaker.waits, now_ms, why=breaker.why)
+            if key[0] == peer and breaker.failures >= FAILURES_MAX:
+                self._known[key] = Breaker(FAILURES_MAX - 1, breaker.waits, why=breaker.why)
 
     def phase(self, peer: NodeId, transport: str, now_ms: int) -> Phase:
         return self._known.get((peer, transport), Breaker()).phase(now_ms)

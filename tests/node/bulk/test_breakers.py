@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.bulk.breakers import P2P_HTTP, CircuitBreakers
+from node.bulk.client import Job, UnreachableError
 from node.bulk.progress import CPU, DISK, LIMIT, NETWORK, STALLED_SECONDS, Meter, allowed_seconds
 from node.bulk.tls_socket import is_held_up
 from protocol.effects import Fetch, Upload
@@ -103,12 +104,30 @@ def test_late_failures_do_not_extend_the_wait_of_an_open_breaker() -> None:
     assert breakers.until_ms(*WAY) == before
 
 
-def test_a_sign_of_life_lets_the_next_try_begin_at_once() -> None:
+@pytest.mark.parametrize("trial", [False, True])
+def test_a_new_session_admits_parallel_transfers_until_the_next_failure(trial: bool) -> None:
     breakers = Breakers()
     failed(breakers, 3)
-    breakers.on_sign_of_life("b", 10)
-    assert breakers.admits(*WAY, 10)
-    assert not breakers.admits(*WAY, 10)  # still only one try
+    now = WAIT_MS_MIN if trial else 10
+    assert breakers.admits(*WAY, now) == trial
+    breakers.on_sign_of_life("b")
+    assert all(breakers.admits(*WAY, now) for _ in range(4))
+    failed(breakers, 1, now)
+    assert not breakers.admits(*WAY, now)
+    assert breakers.until_ms(*WAY) == now + 2 * WAIT_MS_MIN
+
+
+def test_the_end_of_an_attempt_releases_a_trial_and_does_not_shorten_a_wait() -> None:
+    breakers = Breakers()
+    failed(breakers, 3)
+    breakers.on_attempt_end(*WAY, 10)
+    assert not breakers.admits(*WAY, 10)
+    assert breakers.admits(*WAY, WAIT_MS_MIN)
+    breakers.on_attempt_end(*WAY, WAIT_MS_MIN)
+    assert breakers.admits(*WAY, WAIT_MS_MIN)
+    breakers.on_attempt_end(*WAY, WAIT_MS_MIN)
+    failed(breakers, 1, WAIT_MS_MIN)  # a result that follows the end still counts
+    assert breakers.until_ms(*WAY) == 3 * WAIT_MS_MIN
 
 
 def test_the_memory_of_failures_is_bounded() -> None:
@@ -127,7 +146,9 @@ def test_jitter_shortens_the_wait_by_up_to_half(waits: int) -> None:
     assert len(seen) > 10
 
 
-@given(st.lists(st.tuples(st.sampled_from(["fail", "succeed", "ask", "hear"]), st.integers(0, 5_000)), max_size=60))
+@given(
+    st.lists(st.tuples(st.sampled_from(["fail", "succeed", "ask", "end", "hear"]), st.integers(0, 5_000)), max_size=60)
+)
 def test_a_try_is_allowed_within_a_minute_after_any_history(history: list[tuple[str, int]]) -> None:
     breakers, now = Breakers(), 0
     for what, later_ms in history:
@@ -138,8 +159,10 @@ def test_a_try_is_allowed_within_a_minute_after_any_history(history: list[tuple[
             breakers.on_success(*WAY)
         elif what == "ask":
             breakers.admits(*WAY, now)
+        elif what == "end":
+            breakers.on_attempt_end(*WAY, now)
         else:
-            breakers.on_sign_of_life("b", now)
+            breakers.on_sign_of_life("b")
     assert breakers.admits(*WAY, now + max(WAIT_MS_MAX, TRY_MS_MAX))
 
 
@@ -205,6 +228,43 @@ def test_the_fourth_upload_to_an_unreachable_peer_is_not_attempted(world: World)
     near.transfers.upload(Upload(4, "b", (OfferItem(record),)))
     assert near.heard.upload_end(5).error == ""
     assert near.breakers.facts() == []
+
+
+def half_open(node: Node) -> None:
+    stop_clock(node)
+    for _ in range(3):
+        node.breakers.failed("b", P2P_HTTP, "it broke")
+    node.breakers._clock_seconds = lambda: 110.0
+
+
+def test_a_cancelled_trial_does_not_block_the_next_transfer(world: World) -> None:
+    near, far = world.node("a"), world.node("b")
+    half_open(near)
+    record = near.blobs.hold(content_of(1000))
+    far.blobs.blobstore.reserve(1, [OfferItem(record)])
+    far.server.inbox.expect("a", 1, [OfferItem(record)])
+    near.throttle.set_rate(64 << 10)
+    near.throttle.take(10 << 20)  # exhausts the rate limit for minutes, so the upload waits
+    near.transfers.upload(Upload(1, "b", (OfferItem(record),)))
+    (task,) = near.transfers._tasks
+    until(lambda: task.meter._phase == LIMIT)
+    assert "not tried" in near.breakers.admits("b", P2P_HTTP)
+    near.transfers.cancel(1)
+    near.throttle.set_rate(None)
+    assert "cancelled" in near.heard.upload_end(1).error
+    assert near.breakers.admits("b", P2P_HTTP) == ""
+
+
+def test_a_trial_whose_caller_reports_no_result_does_not_block_the_next_transfer(world: World) -> None:
+    near, _ = world.node("a"), world.node("b")
+    half_open(near)
+    connections, job = near.transfers.connections, Job()
+    connections.give_back(connections.take("b", job), job)
+    connections.drop(connections.take("b", job), job)
+    near.addresses["b"] = "127.0.0.1:1"
+    with pytest.raises(UnreachableError, match="cannot be reached"):
+        connections.take("b", job)
+    assert near.breakers.admits("b", P2P_HTTP) == ""
 
 
 def test_a_rejection_does_not_count_as_a_failure(world: World) -> None:

@@ -14,6 +14,7 @@ from node.transports.relay_server import RelayServer
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Record
 from tests.support.bulk_world import MIB, Node, World, leaves_of, record_of
+from tests.support.sshd import closed_port
 from tests.support.transports import (
     CONTENT,
     GENEROUS_SECONDS,
@@ -177,6 +178,16 @@ def test_relay_jobs_are_bounded_and_dropped_when_nobody_polls(world: World, monk
     relay_server.tidy()
     assert relay_server.facts() == []
     assert relay_server.ask("b", digests[2])[0] == 200
+
+
+def test_an_unreachable_relay_opens_its_circuit_breaker(world: World) -> None:
+    b = world.node("b")
+    b.breakers._clock_seconds = lambda: 100.0
+    b.addresses["c"] = closed_port()
+    fetcher, record = Fetcher(b, relays=("c",)), record_of(CONTENT)
+    for _ in range(3):
+        assert "c cannot be reached" in fetcher.fetch(record, "a")
+    assert "c is not tried" in b.breakers.shut("c", "p2p_http")
 
 
 def test_the_next_relay_is_tried_when_one_fails(world: World) -> None:

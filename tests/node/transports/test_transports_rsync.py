@@ -10,9 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import Job
+from node.bulk.progress import Meter
+from node.transports.base import FetchRequest
+from node.transports.rsync import RSYNC, Rsync
 from node.transports.ssh import ALIAS, CONFIG, configure, reach
 from protocol.chunks import CHUNK_BYTES
+from protocol.effects import Fetch
 from protocol.fleet import Fleet, Host
 from protocol.values import Record
 from tests.support.bulk_world import MIB, Wire, World, leaves_of, record_of
@@ -199,6 +204,21 @@ def test_cancelling_a_fetch_kills_its_programs_at_once(world: World, sshd: Sshd,
     timer.join()
     assert not _below(os.getpid(), "rsync")
     assert not any(fetcher.scratch_root.glob("*"))
+
+
+def test_a_trial_without_scratch_space_does_not_block_the_next_fetch(only_ssh: tuple[Fetcher, Record]) -> None:
+    fetcher, record = only_ssh
+    now = [0.0]
+    breakers = CircuitBreakers(lambda: now[0])
+    for _ in range(3):
+        breakers.failed("a", RSYNC, "it broke")
+    now[0] = 10.0
+    rsync = Rsync(fetcher.context, breakers)
+    request = FetchRequest(Fetch(1, record, ("a",)), Meter(1, "a", "fetch", record.size), Job())
+    fetcher.refusal = "the disk is full"
+    assert "the disk is full" in rsync.fetch(request, ("a",))
+    fetcher.refusal = ""
+    assert rsync.fetch(request, ("a",)) == ""
 
 
 def _kill_below(process: int, name: str) -> None:
