@@ -1,7 +1,7 @@
 """Thread-safe circuit breakers, one per peer and transport: `protocol.links.breakers` with a clock and a lock.
 
-A transport calls `admits` before it dials and reports the result afterwards. It calls `ended` in every case. A
-rejection by the peer counts as a success, because the transport worked.
+A transport calls `admits` before it dials and reports the result afterwards. A rejection by the peer counts as a
+success, because the transport worked. The transport, or its connection pool, calls `ended` even without a result.
 """
 
 from __future__ import annotations
@@ -50,12 +50,15 @@ class CircuitBreakers:
             self._breakers.on_failure(peer, transport, reason_for(why), self._now_ms(), self._chance)
 
     def ended(self, peer: NodeId, transport: str) -> None:
-        """Release the trial of a half-open breaker. The attempt's result, if it has one, may come before or after."""
+        """Release the trial of a half-open breaker. The attempt's result, if it has one, may come before or after.
+
+        The end of an older attempt releases the trial too, which costs one more attempt.
+        """
         with self._lock:
             self._breakers.on_attempt_end(peer, transport, self._now_ms())
 
     def on_sign_of_life(self, peer: NodeId) -> None:
-        """Allow an immediate retry of all transports, because a session with the peer was established."""
+        """Close the peer's breakers, because a session with it was established."""
         with self._lock:
             self._breakers.on_sign_of_life(peer)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 
-from node.bulk.client import CircuitOpenError, Connection, UnreachableError
+from node.bulk.client import CircuitOpenError, Connection
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.transports.base import FetchRequest, TransportContext
@@ -51,8 +51,6 @@ class Relay:
             return why
         except (StreamBrokenError, RelayRejectedError) as error:
             request.job.raise_if_cancelled()
-            if isinstance(error, UnreachableError) and not isinstance(error, CircuitOpenError):
-                self._context.connections.failed(node, error)
             return sentence_of(error)
 
     def _wait_until_fetched(self, request: FetchRequest, node: NodeId) -> None:
@@ -72,17 +70,24 @@ class Relay:
             time.sleep(ASK_SECONDS)
 
     def _ask(self, request: FetchRequest, node: NodeId, done: bool = False) -> dict[str, object]:
-        connection = self._context.connections.take(node, request.job)
-        kept = False
+        """Poll the relay. A response is not reported as a success, which would reset the count of wrong downloads."""
+        connections, connection, kept = self._context.connections, None, False
         try:
+            connection = connections.take(node, request.job)
             result = _answer(connection, f"/v1/relay/{request.record.digest.hex()}{'/done' if done else ''}")
             kept = True
             return result
         except RelayRejectedError:
             kept = True
             raise
+        except StreamBrokenError as error:
+            stale = connection is not None and connection.reused
+            if not (stale or request.job.cancelled or isinstance(error, CircuitOpenError)):
+                connections.failed(node, error)
+            raise
         finally:
-            (self._context.connections.give_back if kept else self._context.connections.drop)(connection, request.job)
+            if connection is not None:
+                (connections.give_back if kept else connections.drop)(connection, request.job)
 
 
 def _answer(connection: Connection, path: str) -> dict[str, object]:

@@ -7,7 +7,7 @@
 
 An open breaker saves transfers the timeouts of a broken transport. Its wait doubles after each failed attempt, up to
 `WAIT_MS_MAX`, with jitter so that nodes do not retry together. A half-open breaker admits the next attempt when its
-trial ends without a result, or after `TRY_MS_MAX`. A new session closes the peer's breakers until the next failure.
+trial ends without a result, or after `TRY_MS_MAX`. A new session with the peer closes its breakers.
 """
 
 from __future__ import annotations
@@ -91,13 +91,12 @@ class Breakers:
             self._known[peer, transport] = replace(breaker, until_ms=now_ms, trying=False)
 
     def on_sign_of_life(self, peer: NodeId) -> None:
-        """Close the breakers of a peer. One more failure opens them again, and their wait keeps doubling.
+        """Close the breakers of a peer and reset their backoff.
 
         With a single trial, a restarted peer would get one transfer, and all others would fail until it had finished.
         """
-        for key, breaker in self._known.items():
-            if key[0] == peer and breaker.failures >= FAILURES_MAX:
-                self._known[key] = Breaker(FAILURES_MAX - 1, breaker.waits, why=breaker.why)
+        for key in [key for key in self._known if key[0] == peer]:
+            del self._known[key]
 
     def phase(self, peer: NodeId, transport: str, now_ms: int) -> Phase:
         return self._known.get((peer, transport), Breaker()).phase(now_ms)

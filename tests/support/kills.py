@@ -416,7 +416,7 @@ def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
         if len(content) > WHOLE_BYTES_MAX:
             with closing(sqlite3.connect(fleet.nodes[WRITER].root / DATABASE)) as connection:
                 source = connection.serialize()
-            # each copy has its own journal mode and change counter
+            # the header is skipped, because each copy has its own journal mode and change counter
             if content[HEADER_BYTES:] != source[HEADER_BYTES:]:
                 yield f"the copy of {DATABASE} at {name} differs from its source"
         elif blake3(content).hexdigest() not in known:

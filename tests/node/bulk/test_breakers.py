@@ -105,16 +105,17 @@ def test_late_failures_do_not_extend_the_wait_of_an_open_breaker() -> None:
 
 
 @pytest.mark.parametrize("trial", [False, True])
-def test_a_new_session_admits_parallel_transfers_until_the_next_failure(trial: bool) -> None:
+def test_a_new_session_admits_parallel_transfers_and_resets_the_backoff(trial: bool) -> None:
     breakers = Breakers()
     failed(breakers, 3)
     now = WAIT_MS_MIN if trial else 10
     assert breakers.admits(*WAY, now) == trial
     breakers.on_sign_of_life("b")
     assert all(breakers.admits(*WAY, now) for _ in range(4))
-    failed(breakers, 1, now)
+    failed(breakers, 3, now)  # of transfers that began before the restart
+    assert breakers.until_ms(*WAY) == now + WAIT_MS_MIN
+    breakers.on_sign_of_life("c")
     assert not breakers.admits(*WAY, now)
-    assert breakers.until_ms(*WAY) == now + 2 * WAIT_MS_MIN
 
 
 def test_the_end_of_an_attempt_releases_a_trial_and_does_not_shorten_a_wait() -> None:

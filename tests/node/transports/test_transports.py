@@ -180,13 +180,14 @@ def test_relay_jobs_are_bounded_and_dropped_when_nobody_polls(world: World, monk
     assert relay_server.ask("b", digests[2])[0] == 200
 
 
-def test_an_unreachable_relay_opens_its_circuit_breaker(world: World) -> None:
+@pytest.mark.parametrize("listens", [False, True])
+def test_a_broken_relay_opens_its_circuit_breaker(world: World, listens: bool) -> None:
     b = world.node("b")
     b.breakers._clock_seconds = lambda: 100.0
-    b.addresses["c"] = closed_port()
+    b.addresses["c"] = world.node("d").address if listens else closed_port()  # d fails the handshake as c
     fetcher, record = Fetcher(b, relays=("c",)), record_of(CONTENT)
     for _ in range(3):
-        assert "c cannot be reached" in fetcher.fetch(record, "a")
+        assert "not tried" not in fetcher.fetch(record, "a")
     assert "c is not tried" in b.breakers.shut("c", "p2p_http")
 
 
