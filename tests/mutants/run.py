@@ -102,6 +102,7 @@ COPIED = (
     "node",
     "simulations",
     "client",
+    "deploy",
     "tests",
     "spore_command.py",
     "pyproject.toml",
