@@ -69,6 +69,8 @@ class StreamView:
     def __init__(self, policy: Policy) -> None:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
+        # for each epoch that this node writes, the number of the newest index that `is_durable` has confirmed, or -1
+        self.newest_durable: dict[str, int] = {}
 
     def _below(self, kind: str, prefix: str) -> list[Record]:
         known = self.ctx.catalog.below(f"{kind}/{prefix}".rstrip("/"), EPOCH_RECORDS_MAX)
@@ -186,7 +188,12 @@ class StreamView:
     def is_durable(self, index: Record) -> bool:
         """Whether the index and every part have their remote copies, or a bucket has them if the node has no peers."""
         records = self.whole(index) if self._has_copies(index) else None
-        return records is not None and self.has_copies(records)
+        if records is None or not self.has_copies(records):
+            return False
+        epoch, number = position_of(index.name)
+        if number > self.newest_durable.get(epoch, number):
+            self.newest_durable[epoch] = number
+        return True
 
     def has_copies(self, records: Sequence[Record]) -> bool:
         return all(map(self._has_copies, reversed(records)))

@@ -70,8 +70,13 @@ class EpochWriter:
         self.epoch = f"{self._random.getrandbits(64):016x}"
         self._after = position_of(self.head.name) if self.head else None
         self._next = 0
+        self.view.newest_durable[self.epoch] = -1
         self._numbers: dict[Digest, int] = {}
         self._unindexed: set[int] = set()  # added since the last snapshot, so pruning must leave them alone
+
+    def _replace_epoch(self) -> None:
+        self.view.newest_durable.pop(self.epoch, None)
+        self._start_epoch()
 
     def _allocate(self, digest: Digest) -> Position:
         self._numbers[digest] = self._next
@@ -83,7 +88,7 @@ class EpochWriter:
         """Start a new epoch if someone else has pruned this one, after a deletion or a takeover."""
         retirement = retirement_of(self.ctx.current(retirement_name(self.stream, self.epoch)))
         if retirement is not None and retirement.through is not None:
-            self._start_epoch()
+            self._replace_epoch()
 
     def _meta(self, meta: Meta, disposable: bool) -> Meta:
         return (*meta, (STAND_IN, self.stream[-200:]), *([ROTATED_MARK] if disposable else []))
@@ -153,7 +158,7 @@ class EpochWriter:
         if missing := [digest for digest, source in sources.items() if source is None]:
             raise MissingPartsError(self.stream, missing)
         if renumber:
-            self._start_epoch()
+            self._replace_epoch()
         else:
             self._unindexed.update(self._numbers[digest] for digest in own)
         return [self._inherit(source) for source in sources.values() if source is not None]
@@ -204,7 +209,8 @@ class EpochWriter:
         """Return the retirements of the snapshots that a policy does not keep. With `ended`, this writer stops.
 
         Three snapshots stay regardless: the newest, the newest durable one, and the one after that, whose upload is
-        furthest along. The policy is also applied to the history up to the newest durable snapshot.
+        furthest along. The policy is also applied to the history up to the newest durable snapshot. The newest
+        snapshot that was ever durable stays too, because a user may rely on it while a lost holder is replaced.
         """
         self._leave_foreign_retirement()
         epochs = self.view.epochs(self.stream)
@@ -217,6 +223,9 @@ class EpochWriter:
         history = [*ours, *sorted(older, key=lambda index: index.order, reverse=True)]
         durable = next((at for at, index in enumerate(ours) if self.view.is_durable(index)), len(ours))
         required = [*ours[:1], *ours[max(0, durable - 1) : durable + 1]]
+        marks = self.view.newest_durable
+        reported = marks.pop(self.epoch, -1) if ended else marks.get(self.epoch, -1)
+        required += [index for index in ours if position_of(index.name).number == reported]
         kept = {index.key for index in (*required, *policy(history), *policy(history[durable:]))}
         needed = pruning.needed_by({n: i for n, i in own.indexes.items() if i.key in kept}, self._unindexed)
         events = []

@@ -8,7 +8,7 @@ from simulations import Case, run
 from simulations.scenarios import build_case
 
 pytestmark = pytest.mark.system
-SEEDS = range(1, 9)
+SEEDS = (*range(1, 9), 46)  # in 46, a durable snapshot loses a holder before its writer prunes
 
 
 def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -> None:

@@ -146,6 +146,24 @@ def test_pruning_keeps_the_newest_durable_snapshot_the_next_one_and_parts_withou
     assert alpha.contents() == [1, 2, 4, 5, 101, 102, 104]
 
 
+def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
+    alpha = Writing()
+    for step in (1, 2, 3):
+        alpha.save(100 + step, step)
+    for step in (4, 5):
+        alpha.add(step)
+        latest = alpha.commit(100 + step, step)
+    lost = (holding("gamma", number)._replace(seq=1 << 62, present=False) for number in (1, 2, 3))
+    alpha.bench.told("gamma", *lost)
+    assert not any(map(alpha.view.is_durable, alpha.view.snapshots(STREAM)))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 3, 5, 101, 103, 105]
+    alpha.replicate(*alpha.view.whole(latest))
+    alpha.apply(alpha.writer.prune(newest(1), ended=True))
+    assert alpha.contents() == [5, 105]
+    assert alpha.view.newest_durable == {}
+
+
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
     monkeypatch.setattr("protocol.streams.writer.NEEDS_CHARACTERS_MAX", 5)
     alpha = Writing()
