@@ -69,7 +69,7 @@ class StreamView:
     def __init__(self, policy: Policy) -> None:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
-        # for each epoch that this node writes, the number of the newest index that `is_durable` has confirmed, or -1
+        # for each epoch that this node writes, the number of the newest index that it has seen durable, or -1
         self.newest_durable: dict[str, int] = {}
 
     def _below(self, kind: str, prefix: str) -> list[Record]:
@@ -190,10 +190,14 @@ class StreamView:
         records = self.whole(index) if self._has_copies(index) else None
         if records is None or not self.has_copies(records):
             return False
+        self.note_durable(index)
+        return True
+
+    def note_durable(self, index: Record) -> None:
+        """Make this node's writer keep a snapshot that is reported as durable, until a later one is."""
         epoch, number = position_of(index.name)
         if number > self.newest_durable.get(epoch, number):
             self.newest_durable[epoch] = number
-        return True
 
     def has_copies(self, records: Sequence[Record]) -> bool:
         return all(map(self._has_copies, reversed(records)))

@@ -210,7 +210,7 @@ class EpochWriter:
 
         Three snapshots stay regardless: the newest, the newest durable one, and the one after that, whose upload is
         furthest along. The policy is also applied to the history up to the newest durable snapshot. The newest
-        snapshot that was ever durable stays too, because a user may rely on it while a lost holder is replaced.
+        snapshot that this node has seen durable stays too, because a user may rely on it after a holder is lost.
         """
         self._leave_foreign_retirement()
         epochs = self.view.epochs(self.stream)

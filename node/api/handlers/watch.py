@@ -110,7 +110,10 @@ class WatchHandler:
         if view.is_durable(index):
             return True
         records = view.whole(index) if buckets.each else None
-        return records is not None and all(view.backlog.enough(r, 0, 0) or buckets.having(r) for r in records)
+        if records is None or not all(view.backlog.enough(r, 0, 0) or buckets.having(r) for r in records):
+            return False
+        view.note_durable(index)
+        return True
 
     async def snapshots(self, name: str) -> list[JsonObject]:
         """List the snapshots of a watched directory, newest first."""

@@ -1,10 +1,14 @@
 """Streams in one core: writing, inheriting, durability of the whole, and retirement."""
 
+import asyncio
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
+from node.api.handlers.watch import WatchHandler
+from node.api.waiting import _wait_for_snapshot
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -162,6 +166,25 @@ def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
     alpha.apply(alpha.writer.prune(newest(1), ended=True))
     assert alpha.contents() == [5, 105]
     assert alpha.view.newest_durable == {}
+
+
+@pytest.mark.parametrize("command", ["wait", "watch with a bucket"])
+def test_pruning_keeps_a_snapshot_that_a_command_reported_as_durable(command):
+    alpha = Writing()
+    indexes = []
+    for step in (1, 2, 3):
+        alpha.add(step)
+        indexes.append(alpha.commit(100 + step, step))
+    buckets = SimpleNamespace(each=["bucket"], having=lambda record: ["bucket"])
+    agent = SimpleNamespace(core=alpha.bench.core, external=SimpleNamespace(buckets=buckets))
+    if command == "wait":
+        alpha.replicate(*alpha.view.whole(indexes[1]))
+        assert asyncio.run(_wait_for_snapshot(agent, indexes[1], 0, 0, 0))["durable"]
+        alpha.bench.told("gamma", holding("gamma", 2)._replace(seq=1 << 62, present=False))
+    else:
+        assert WatchHandler._is_durable(SimpleNamespace(agent=agent), indexes[1])
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 3, 101, 102, 103]
 
 
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
