@@ -157,7 +157,7 @@ def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
     for step in (4, 5):
         alpha.add(step)
         latest = alpha.commit(100 + step, step)
-    lost = (holding("gamma", number)._replace(seq=1 << 62, present=False) for number in (1, 2, 3))
+    lost = (holding("gamma", number, seq=1 << 62, present=False) for number in (1, 2, 3))
     alpha.bench.told("gamma", *lost)
     assert not any(map(alpha.view.is_durable, alpha.view.snapshots(STREAM)))
     alpha.apply(alpha.writer.prune(newest(1)))
@@ -180,7 +180,7 @@ def test_pruning_keeps_a_snapshot_that_a_command_reported_as_durable(command):
     if command == "wait":
         alpha.replicate(*alpha.view.whole(indexes[1]))
         assert asyncio.run(_wait_for_snapshot(agent, indexes[1], 0, 0, 0))["durable"]
-        alpha.bench.told("gamma", holding("gamma", 2)._replace(seq=1 << 62, present=False))
+        alpha.bench.told("gamma", holding("gamma", 2, seq=1 << 62, present=False))
     else:
         assert WatchHandler._is_durable(SimpleNamespace(agent=agent), indexes[1])
     alpha.apply(alpha.writer.prune(newest(1)))
