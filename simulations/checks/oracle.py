@@ -412,14 +412,18 @@ class Oracle(retention.History):
         for record in self.required(digest) if not taken else ():
             if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
                 continue
-            if record.origin == node and any(digest in lost for lost in self.forgotten.values()):
-                continue  # the origin relies on receipts, and a holder was restored to an older image since
             if self.disks[node].catalog.record(record.key) is None:
                 continue  # it was put again elsewhere, which this node does not know yet
             own = self.stores[record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
-            if len(left) < retention.copies_kept(self, record):
+            unnoticed = self._unnoticed_losses(node, digest) if record.origin == node else set()
+            if len({*left, *unnoticed}) < retention.copies_kept(self, record):
                 self.violation(f"{node} evicted its copy of {record.name} while only {len(left)} others have one")
+
+    def _unnoticed_losses(self, node: NodeId, digest: Digest) -> set[StoreDisk]:
+        """The other stores whose copy a fault destroyed, and whose retraction has not reached a node's manifest."""
+        listed = {holding.store for holding in self.disks[node].catalog.holdings(digest)} - {self.stores[node].store}
+        return {store for _, store in self.destroyed.get(digest, ()) if store.store in listed}
 
     def required(self, digest: Digest) -> list[Record]:
         """The accepted records with this content that retention must keep."""
