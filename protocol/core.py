@@ -175,7 +175,7 @@ class NodeCore:
             e.FleetChanged: self._on_fleet_changed,
             e.Timer: self._on_timer,
             e.Scanned: self._on_scanned,
-            e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
+            e.HeldChecked: self._on_held_checked,
             e.MarkSeen: self.root_peers.on_mark_seen,
             e.Indexed: self.root_peers.on_indexed,
             e.PrivateListed: self.root_peers.takeover.on_listed,
@@ -271,18 +271,13 @@ class NodeCore:
         if known and not private:
             self._restored(record, Rows(), kept)
             return
-        # If an earlier run found the file missing, or had it in a former store, it is tried again, but this node does
-        # not claim to hold it.
-        stated = (h for h in self.ctx.catalog.statements(record.digest) if h.node == self.ctx.node)
-        missed = any(not h.present or h.store != self.ctx.store for h in stated)
-        states = private and not (self.ctx.excluded or (known and missed))
-        holdings = (self.ctx.holding(record.digest, True),) if states else ()
-        rows = Rows(() if known else (record,), holdings)
-        self.ctx.commit(
-            Batch(rows, private if known else places),
-            lambda: self._restored(record, rows, kept),
-            lambda error: self._unrestored.append(entry),
-        )
+        rows = Rows(() if known else (record,))
+
+        def done() -> None:
+            self.publications.announce_if_intact(record.digest)  # the file may be lost, or be in a former store
+            self._restored(record, rows, kept)
+
+        self.ctx.commit(Batch(rows, private if known else places), done, lambda error: self._unrestored.append(entry))
 
     def _retry_restores(self) -> None:
         """Retry the WAL entries whose rows could not be committed at startup."""
@@ -555,6 +550,14 @@ class NodeCore:
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
         (self.audits if message.audit else self.eviction).on_confirm(peer, message)
+
+    def _on_held_checked(self, event: e.HeldChecked) -> None:
+        if event.audit:
+            self.audits.on_held_checked(event)
+        elif event.peer == self.ctx.node:
+            self.publications.on_held_checked(event)
+        else:
+            self.eviction.on_held_checked(event)
 
     def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
         """Route a peer's confirmation of its copies. Audits get every one, as older releases omit the audit id."""

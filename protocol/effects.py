@@ -273,7 +273,7 @@ class ReadAgain:
 
 @dataclass(frozen=True, slots=True)
 class CheckHeld:
-    """Check for a peer that our files with the digests in `stays` are unchanged. Answered by `HeldChecked`."""
+    """Check for a peer or this node that the files of `stays` are unchanged. Answered by `HeldChecked`."""
 
     peer: NodeId
     asked: tuple[Digest, ...]

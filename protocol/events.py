@@ -334,7 +334,7 @@ class Withdrawn:
 
 @dataclass(frozen=True, slots=True)
 class HeldChecked:
-    """The result of checking our copies for a peer: `held` lists the digests whose files are unchanged."""
+    """The result of checking our copies: `held` lists the digests whose files are unchanged."""
 
     peer: NodeId
     asked: tuple[Digest, ...]

@@ -20,7 +20,7 @@ from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import SMALL_BYTES
-from protocol.values import Digest, Holding, NodeId, Record, State
+from protocol.values import Holding, NodeId, Record, State
 
 PAGE = 500  # records per event: 10 ms of work if none needs attention
 PAGE_IN_DISORDER = 25  # under-replicated records cost ten times as much; on an isolated node, all are
@@ -156,12 +156,6 @@ class Sweep:
         copies = self.series.copies_needed(record)
         return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 
-    def _has_unannounced_copy(self, digest: Digest) -> bool:
-        """Whether spore has a private copy of this data that the manifest does not advertise to peers."""
-        if self.ctx.excluded or self.ctx.holds(digest):
-            return False
-        return any(place.private for place in self.ctx.places(digest))
-
     def _is_adopted_without_copy(self, record: Record) -> bool:
         """Whether a version rescued from another node's disk is only in our WAL, because writing its file failed."""
         waiting = record.key in self.ctx.adopted and record.key in self.backlog.open and record.origin != self.ctx.node
@@ -173,8 +167,8 @@ class Sweep:
         """Announce, publish, fetch or repair one committed record, as needed."""
         if self.retention.has_dropped(record) or self.retention.beyond(record):
             return
-        if self._has_unannounced_copy(record.digest):
-            self.inbound.publications.announce_holding(record.digest)
+        if not self.ctx.holds(record.digest) and self.inbound.publications.is_unannounced(record.digest):
+            self.inbound.publications.announce_if_intact(record.digest)
             return
         if self._is_adopted_without_copy(record):
             self.inbound.publications.publish_later(record)

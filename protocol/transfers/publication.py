@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.context import Context
-from protocol.effects import Answer, Publication, Publish
+from protocol.effects import Answer, CheckHeld, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
-from protocol.events import Follow, Published
+from protocol.events import Follow, HeldChecked, Published
 from protocol.replication.deletion import Deletions
 from protocol.replication.policy import Policy, is_snapshot
 from protocol.replication.removals import names_removed
@@ -307,13 +307,26 @@ class Publications:
         lost = [old.digest for old in gone if all(p.path == old.path for p in self.ctx.places(old.digest))]
         return [digest for digest in dict.fromkeys(lost) if self.ctx.holds(digest)]
 
-    def announce_holding(self, digest: Digest) -> None:
-        """Record and announce that this node stores a digest whose file is on disk but is not announced.
+    def announce_if_intact(self, digest: Digest) -> None:
+        """Check a private file that the manifest lists without a holding, and announce it if it is intact.
 
-        The file was moved aside before its record arrived, or a node on our shared root retracted the copy.
+        The file comes from a WAL entry, was moved aside before its record arrived, or was retracted by a node on our
+        shared root. The manifest and the WAL outlive a lost root, so neither proves that the file exists.
         """
-        rows = Rows(holdings=(self.ctx.holding(digest, True),))
-        self.ctx.commit(Batch(rows), lambda: self.tell(rows))
+        if self.is_unannounced(digest):
+            self.ctx.emit(CheckHeld(self.ctx.node, (digest,), (digest,)))
+
+    def on_held_checked(self, event: HeldChecked) -> None:
+        """Announce the intact files, except those that were announced or deleted during the check."""
+        rows = Rows(holdings=tuple(self.ctx.holding(d, True) for d in event.held if self.is_unannounced(d)))
+        if rows:
+            self.ctx.commit(Batch(rows), lambda: self.tell(rows))
+
+    def is_unannounced(self, digest: Digest) -> bool:
+        """Whether the manifest lists a private file with this digest that this node should announce and has not."""
+        if self.ctx.excluded or self.ctx.states(digest):
+            return False
+        return any(place.private for place in self.ctx.places(digest))
 
     def _drop_left_over(self, places: tuple[Place, ...]) -> None:
         """Delete displaced files that no version references, and tell peers. No other cleanup would find them."""

@@ -271,8 +271,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "forgets the new location of a referenced file when a newer version replaces it",
         "protocol/core.py",
-        "            Batch(rows, private if known else places),",
-        "            Batch(rows, () if known else places),",
+        "Batch(rows, private if known else places),",
+        "Batch(rows, () if known else places),",
         "tests/protocol/core/test_kills.py",
     ),
     Mutant(

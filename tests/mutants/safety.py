@@ -174,11 +174,11 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "claims at startup a private copy that was lost with a former store",
-        "protocol/core.py",
-        "        missed = any(not h.present or h.store != self.ctx.store for h in stated)",
-        "        missed = any(not h.present for h in stated)",
-        "-x tests/protocol/core/test_overlaps.py",
+        "announces a private copy that was lost with a former store",
+        "protocol/transfers/publication.py",
+        "for d in event.held if",
+        "for d in event.asked if",
+        "-x tests/protocol/core/test_pending.py",
     ),
     Mutant(
         DELETION,
@@ -784,11 +784,11 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "claims a private copy that an earlier run found missing",
-        "protocol/core.py",
-        "(known and missed)",
-        "False",
-        "-x tests/protocol/core/test_overlaps.py",
+        "announces a private copy that was deleted during its check",
+        "protocol/transfers/publication.py",
+        " if self.is_unannounced(d)))",
+        "))",
+        "-x tests/protocol/core/test_pending.py",
     ),
     Mutant(
         OVERLAPS,

@@ -45,10 +45,22 @@ def test_a_wal_entry_that_the_manifest_lost_is_committed_first() -> None:
     (batch,) = commits(out)
     assert batch.rows.records == (made,)
     assert batch.places == (private(5),)
-    assert [h.present for h in batch.rows.holdings] == [True]
     assert alpha.core.backlog.open == {}
     alpha.settle()
     assert list(alpha.core.backlog.open) == [made.key]
+    assert holders_after_check(alpha, is_intact=True) == ["alpha"]
+
+
+def holders_after_check(alpha: Bench, is_intact: bool) -> list[str]:
+    """Answer alpha's last check of one of its files, and return the holders of that content."""
+    check = only(alpha.effects, f.CheckHeld)[-1]
+    alpha.done(e.HeldChecked(check.peer, check.asked, check.stays if is_intact else ()))
+    return [held.node for held in alpha.catalog.holdings(check.asked[0])]
+
+
+def test_a_start_does_not_announce_the_missing_file_of_a_wal_entry() -> None:
+    alpha = Bench().boot([entry(record(NAME, 5, origin="alpha"), f.PrivateCopy(private(5)))])
+    assert holders_after_check(alpha, is_intact=False) == []
 
 
 def test_a_wal_entry_whose_name_was_deleted_meanwhile_is_released() -> None:
@@ -95,8 +107,19 @@ def test_a_file_moved_aside_before_its_record_arrived_gets_a_holding_later() -> 
     alpha = ready()
     alpha.has(old := record("npz/1", 5, origin="delta"), places=[private(5)])
     sweep(alpha, old)
+    assert holders_after_check(alpha, is_intact=True) == ["alpha"]
     (told,) = [rows for _, rows in sent(alpha.effects, m.RowsMessage) if rows.rows.holdings][-1:]
     assert [(h.node, h.digest, h.present) for h in told.rows.holdings] == [("alpha", old.digest, True)]
+
+
+@pytest.mark.parametrize("was_intact", [False, True], ids=["lost with its root", "deleted during the check"])
+def test_the_sweep_does_not_announce_a_missing_file(was_intact: bool) -> None:
+    alpha = ready()
+    alpha.has(old := record("npz/1", 5, origin="delta"), places=[private(5)])
+    sweep(alpha, old)
+    if was_intact:
+        alpha.done(e.Withdrawn(private(5), "it was removed"))
+    assert holders_after_check(alpha, was_intact) == []
 
 
 def test_the_sweep_reads_all_pages_and_then_waits_for_the_next_interval() -> None:
