@@ -19,7 +19,7 @@ from protocol.replication.series import series_of
 from protocol.shares.saves import Save
 from protocol.streams.pruning import GRACE_MS, retire_save
 from protocol.streams.view import StreamView
-from protocol.values import JOB_NODES, Record, text_in
+from protocol.values import Record
 
 LATE_SHARE_MS = 15 * 60_000  # rows that gossip has missed arrive within this time, even after five failed exchanges
 
@@ -87,28 +87,25 @@ def _may_be_whole(view: StreamView, save: Save, whole: Sequence[Save]) -> bool:
 def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]) -> list[Save]:
     """Return the saves to keep among those after the newest durable one.
 
-    They are the oldest, the newest with a copy of everything, and two that may have been reported as durable: the
-    newest that has had its copies, and the newest beyond `keep_last` whose other copies may only be unknown here.
+    They are the oldest, the newest with a copy of everything, and those that may have been reported as durable: the
+    best replicated ones, and the newest beyond `keep_last` whose other copies may only be unknown here.
     """
     later = [save for save in whole if not durable or save.order > durable[0].order]
     copied = [save for save in later if all(map(view.backlog.receipts, save.records))]
-    replicated = list(islice((s for s in later if all(_was_replicated(view, record) for record in s.records)), 1))
+    replicated = list(islice((save for save in later if _were_replicated(view, save.records)), 1))
     beyond = {_key(save) for save in whole[whole[0].terms.keep_last :]} if whole else ()
     newer = (save for save in copied if _key(save) in beyond and all(save.order > old.order for old in replicated))
     nearly = (save for save in newer if _has_replicated_share(view, save))
-    return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *islice(replicated, 1)]
+    best = (later[at] for at in view.best_replicated([save.records[-1] for save in later]))
+    return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *best]
 
 
 def _has_replicated_share(view: StreamView, save: Save) -> bool:
-    return any(all(_was_replicated(view, record) for record in save.records_of(host)) for host in save.shares)
+    return any(_were_replicated(view, save.records_of(host)) for host in save.shares)
 
 
-def _was_replicated(view: StreamView, record: Record) -> bool:
-    """Whether a part has its copies, one of them outside its job, if hosts and nodes that are down count too."""
-    origin_store, job_nodes = view.backlog.origin_store(record), text_in(record.meta, JOB_NODES)
-    copies = [h for h in view.backlog.copies_of(record.digest) if h.node != record.origin and h.store != origin_store]
-    is_outside = any(not in_filter(job_nodes, held.node) for held in copies)
-    return is_outside and len({held.store for held in copies}) >= view.ctx.min_copies(record)
+def _were_replicated(view: StreamView, records: Sequence[Record]) -> bool:
+    return all(view.copies_made(record) >= view.ctx.min_copies(record) for record in records)
 
 
 def make_space(view: StreamView, rotation: Rotation, folder: str) -> list[Declare]:

@@ -21,10 +21,11 @@ from protocol.composites import (
     retirement_of,
 )
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
+from protocol.placement.lanes import in_filter
 from protocol.replication.policy import Policy
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.values import Digest, NodeId, Record, State, StoreId
+from protocol.values import JOB_NODES, Digest, NodeId, Record, State, StoreId, text_in
 
 
 @dataclass(slots=True)
@@ -69,8 +70,8 @@ class StreamView:
     def __init__(self, policy: Policy) -> None:
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
-        # for each epoch that this node writes, the number of the newest index that it has seen durable, or -1
-        self.newest_durable: dict[str, int] = {}
+        # for each epoch that this node writes, the number of the newest index passed to `note_backed_up`, or -1
+        self.newest_backed_up: dict[str, int] = {}
 
     def _below(self, kind: str, prefix: str) -> list[Record]:
         known = self.ctx.catalog.below(f"{kind}/{prefix}".rstrip("/"), EPOCH_RECORDS_MAX)
@@ -188,16 +189,36 @@ class StreamView:
     def is_durable(self, index: Record) -> bool:
         """Whether the index and every part have their remote copies, or a bucket has them if the node has no peers."""
         records = self.whole(index) if self._has_copies(index) else None
-        if records is None or not self.has_copies(records):
-            return False
-        self.note_durable(index)
-        return True
+        return records is not None and self.has_copies(records)
 
-    def note_durable(self, index: Record) -> None:
-        """Make this node's writer keep a snapshot that is reported as durable, until a later one is."""
+    def best_replicated(self, indexes: Sequence[Record]) -> list[int]:
+        """Return the positions of the snapshots, given newest first, that have had more copies than every later one.
+
+        Any node may have reported one of them as durable: before a holder was lost, before `min_copies` rose, or to a
+        command that asked for fewer copies.
+        """
+        positions, most = [], 0
+        for at, index in enumerate(indexes):
+            records = self.whole(index) if self.copies_made(index) > most else None
+            if records and all(self.copies_made(record) > most for record in reversed(records)):
+                positions.append(at)
+                most = min(map(self.copies_made, records))
+        return positions
+
+    def note_backed_up(self, index: Record) -> None:
+        """Make this node's writer keep a snapshot that is reported as durable because a bucket has it."""
         epoch, number = position_of(index.name)
-        if number > self.newest_durable.get(epoch, number):
-            self.newest_durable[epoch] = number
+        if number > self.newest_backed_up.get(epoch, number):
+            self.newest_backed_up[epoch] = number
+
+    def copies_made(self, record: Record) -> int:
+        """Count a record's remote copies, including lost ones. Those of a share count once one is outside its job."""
+        origin_store, job_nodes = self.backlog.origin_store(record), text_in(record.meta, JOB_NODES)
+        # A retraction from before the record belongs to an earlier record with the same content.
+        stated = (h for h in self.ctx.catalog.statements(record.digest) if h.present or h.seq > record.hlc)
+        copies = [h for h in stated if h.node != record.origin and h.store != origin_store]
+        is_outside = any(not in_filter(job_nodes, held.node) for held in copies)
+        return len({held.store for held in copies}) if is_outside else 0
 
     def has_copies(self, records: Sequence[Record]) -> bool:
         return all(map(self._has_copies, reversed(records)))

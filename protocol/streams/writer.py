@@ -70,12 +70,12 @@ class EpochWriter:
         self.epoch = f"{self._random.getrandbits(64):016x}"
         self._after = position_of(self.head.name) if self.head else None
         self._next = 0
-        self.view.newest_durable[self.epoch] = -1
+        self.view.newest_backed_up[self.epoch] = -1
         self._numbers: dict[Digest, int] = {}
         self._unindexed: set[int] = set()  # added since the last snapshot, so pruning must leave them alone
 
     def _replace_epoch(self) -> None:
-        self.view.newest_durable.pop(self.epoch, None)
+        self.view.newest_backed_up.pop(self.epoch, None)
         self._start_epoch()
 
     def _allocate(self, digest: Digest) -> Position:
@@ -208,9 +208,8 @@ class EpochWriter:
     def prune(self, policy: KeepPolicy, ended: bool = False) -> list[Declare]:
         """Return the retirements of the snapshots that a policy does not keep. With `ended`, this writer stops.
 
-        Three snapshots stay regardless: the newest, the newest durable one, and the one after that, whose upload is
-        furthest along. The policy is also applied to the history up to the newest durable snapshot. The newest
-        snapshot that this node has seen durable stays too, because a user may rely on it after a holder is lost.
+        The newest snapshot stays regardless, and so does the one after the newest durable one, whose upload is furthest
+        along. So does each of `_restore_points`, and the policy is also applied to the history up to it.
         """
         self._leave_foreign_retirement()
         epochs = self.view.epochs(self.stream)
@@ -222,11 +221,12 @@ class EpochWriter:
         )
         history = [*ours, *sorted(older, key=lambda index: index.order, reverse=True)]
         durable = next((at for at, index in enumerate(ours) if self.view.is_durable(index)), len(ours))
-        required = [*ours[:1], *ours[max(0, durable - 1) : durable + 1]]
-        marks = self.view.newest_durable
-        reported = marks.pop(self.epoch, -1) if ended else marks.get(self.epoch, -1)
-        required += [index for index in ours if position_of(index.name).number == reported]
-        kept = {index.key for index in (*required, *policy(history), *policy(history[durable:]))}
+        required = [*ours[:1], *ours[max(0, durable - 1) : durable]]
+        for at in self._restore_points(ours, durable):
+            required += [*ours[at : at + 1], *policy(history[at:])]
+        if ended:
+            self.view.newest_backed_up.pop(self.epoch, None)
+        kept = {index.key for index in (*required, *policy(history))}
         needed = pruning.needed_by({n: i for n, i in own.indexes.items() if i.key in kept}, self._unindexed)
         events = []
         if own.records:
@@ -242,3 +242,12 @@ class EpochWriter:
         for epoch, last in (dict.fromkeys(earlier, -1) | pruned).items():
             events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept, spared)
         return events
+
+    def _restore_points(self, ours: Sequence[Record], durable: int) -> list[int]:
+        """Return the positions in `ours`, which is newest first, of the snapshots that a user may rely on.
+
+        They are the newest durable one and, among the later ones, those with the most copies or with a backup.
+        """
+        later, number = ours[:durable], self.view.newest_backed_up.get(self.epoch)
+        backed_up = (at for at, index in enumerate(later) if position_of(index.name).number == number)
+        return sorted({durable, *self.view.best_replicated(later), *backed_up})

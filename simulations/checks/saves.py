@@ -93,7 +93,7 @@ class SaveRules:
     # --- retention ---
 
     def retiring(self, node: NodeId, event: Declare) -> None:
-        """Check that a promised save is retired only if a later one was replicated, or if it has lost copies."""
+        """Check that a promised save is retired only if a later one was replicated, or if faults destroyed it."""
         key = retired_epoch(event.name)
         assert key is not None
         self._retired.add(key)
@@ -103,7 +103,7 @@ class SaveRules:
         true.is_retired = True
         later = (each for each in self.saves if each.folder == true.folder and self.may_outrank(each, true))
         needed = self.oracle.needed(true.records[0])
-        if not any(self._was_replicated(each, needed) for each in later) and not self._has_lost(true, 1):
+        if not any(self._was_replicated(each, needed) for each in later) and not self._has_lost(true):
             self.oracle.violation(f"{node} retired {true.name}, which is the newest durable checkpoint")
 
     def _was_replicated(self, save: TrueSave, needed: int) -> bool:
@@ -123,10 +123,10 @@ class SaveRules:
         """Return the promised saves that are not retired, and whose promise the faults have not exceeded."""
         return [save for save in self._promised.values() if not (save.is_retired or self._has_lost(save))]
 
-    def _has_lost(self, save: TrueSave, copies: int = 0) -> bool:
-        """Whether faults destroyed that many of a part's copies outside the job; by default all that were promised."""
+    def _has_lost(self, save: TrueSave) -> bool:
+        """Whether faults destroyed all the promised copies of a part outside the job."""
         lost = ((len(self._destroyed(d).difference(save.stores)), had) for d, had in save.outside.items())
-        return any(count >= max(1, copies or had) for count, had in lost)
+        return any(count >= max(1, had) for count, had in lost)
 
     def _destroyed(self, digest: Digest) -> set[StoreDisk]:
         return {store for _, store in self.oracle.destroyed.get(digest, ())}

@@ -77,7 +77,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "retires a save that was durable before a holder went down",
         _RETENTION,
-        ", *islice(replicated, 1)]",
+        ", *best]",
         "]",
         _COPIES,
     ),

@@ -8,7 +8,12 @@ from simulations import Case, run
 from simulations.scenarios import build_case
 
 pytestmark = pytest.mark.system
-SEEDS = (*range(1, 9), 46)  # in 46, a durable snapshot loses a holder before its writer prunes
+SEEDS = (
+    *range(1, 9),
+    46,  # a snapshot stops being durable before its writer prunes
+    67,  # a holder is restored from an old image, and its retraction is still on the way to the origin
+    201,  # a node restarts twice with WAL entries whose files were lost with its root
+)
 
 
 def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -> None:

@@ -10,7 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Numbers, Position, index_name, part_name
-from protocol.fleet import Host, Kind
+from protocol.fleet import Host, Kind, Routing
 from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
@@ -310,6 +310,15 @@ def test_retention_never_trades_copies_for_saves_that_have_fewer():
     for step, copies in enumerate([("gamma", "delta"), (), ("gamma",), (), ()]):
         history.add(f"step-{step}", copies=copies)
     assert history.pruned() == ["step-4", "step-2", "step-1", "step-0"]
+
+
+@pytest.mark.parametrize("min_copies", [2, 3])
+def test_retention_keeps_a_save_whose_holder_has_retracted_its_copies(min_copies):
+    history = History(1, replace(fleet(), routing=Routing(min_copies=min_copies)))
+    for step, copies in enumerate([(), ("gamma", "delta"), (), ("gamma",), ()]):
+        history.add(f"step-{step}", copies=copies)
+    history.bench.told("delta", *(holding("delta", number, seq=1 << 62, present=False) for number in range(20, 24)))
+    assert history.pruned() == ["step-4", "step-3", "step-1", "step-0"]
 
 
 def test_without_a_limit_old_saves_stay_until_the_holders_are_full():

@@ -1,6 +1,5 @@
 """Streams in one core: writing, inheriting, durability of the whole, and retirement."""
 
-import asyncio
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -8,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 from node.api.handlers.watch import WatchHandler
-from node.api.waiting import _wait_for_snapshot
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -165,24 +163,48 @@ def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
     alpha.replicate(*alpha.view.whole(latest))
     alpha.apply(alpha.writer.prune(newest(1), ended=True))
     assert alpha.contents() == [5, 105]
-    assert alpha.view.newest_durable == {}
+    assert alpha.view.newest_backed_up == {}
 
 
-@pytest.mark.parametrize("command", ["wait", "watch with a bucket"])
-def test_pruning_keeps_a_snapshot_that_a_command_reported_as_durable(command):
-    alpha = Writing()
-    indexes = []
-    for step in (1, 2, 3):
+def unsent_snapshots(count):
+    """Return alpha and its snapshots 101, 102 and so on, which have one part each and no copies."""
+    alpha, indexes = Writing(), []
+    for step in range(1, count + 1):
         alpha.add(step)
         indexes.append(alpha.commit(100 + step, step))
+    return alpha, indexes
+
+
+@pytest.mark.parametrize("change", ["lost holder", "higher min_copies"])
+def test_pruning_keeps_the_last_snapshots_that_were_durable_although_nobody_asked_the_writer(change):
+    alpha, indexes = unsent_snapshots(7)
+    for index in indexes[1:4]:
+        alpha.replicate(*alpha.view.whole(index))
+    if change == "lost holder":
+        alpha.bench.told("gamma", *(holding("gamma", number, seq=1 << 62, present=False) for number in (2, 3, 4)))
+    else:
+        alpha.bench.done(e.FleetChanged(replace(alpha.bench.fleet, routing=Routing(min_copies=3))))
+    assert not any(map(alpha.view.is_durable, indexes))
+    alpha.apply(alpha.writer.prune(newest(2)))
+    assert alpha.contents() == [1, 3, 4, 6, 7, 101, 103, 104, 106, 107]
+
+
+def test_pruning_keeps_the_newest_snapshot_for_each_number_of_copies():
+    alpha, indexes = unsent_snapshots(6)
+    alpha.replicate(*alpha.view.whole(indexes[1]))
+    alpha.bench.told("gamma", holding("gamma", 2, seq=1 << 62, present=False))
+    for each in (*alpha.view.whole(indexes[2]), *alpha.view.whole(indexes[3]), indexes[4]):
+        alpha.bench.receipt("delta", each)
+    alpha.bench.told("gamma", holding("gamma", 5, seq=1, present=False))  # an earlier record had the same content
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 4, 6, 101, 102, 104, 106]
+
+
+def test_pruning_keeps_a_snapshot_that_watch_reported_as_durable_in_a_bucket():
+    alpha, indexes = unsent_snapshots(3)
     buckets = SimpleNamespace(each=["bucket"], having=lambda record: ["bucket"])
     agent = SimpleNamespace(core=alpha.bench.core, external=SimpleNamespace(buckets=buckets))
-    if command == "wait":
-        alpha.replicate(*alpha.view.whole(indexes[1]))
-        assert asyncio.run(_wait_for_snapshot(agent, indexes[1], 0, 0, 0))["durable"]
-        alpha.bench.told("gamma", holding("gamma", 2, seq=1 << 62, present=False))
-    else:
-        assert WatchHandler._is_durable(SimpleNamespace(agent=agent), indexes[1])
+    assert WatchHandler._is_durable(SimpleNamespace(agent=agent), indexes[1])
     alpha.apply(alpha.writer.prune(newest(1)))
     assert alpha.contents() == [1, 2, 3, 101, 102, 103]
 
