@@ -358,7 +358,7 @@ class Acceptance:
     def remove(self, event: Remove) -> None:
         """Delete a name or one version explicitly. A missing file alone never deletes copies on other nodes."""
         current = self.ctx.current(event.name)
-        if current is None or current.state is not State.LIVE:
+        if current is None or current.state is not State.LIVE or current.kind == RESERVED_KIND:
             self._refuse(event.request, _not_found(event.name))
             return
         if event.before_ms and age_ms(current.hlc, event.before_ms) < 0:

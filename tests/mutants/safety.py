@@ -174,6 +174,14 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
+        "lets a user delete a control record",
+        "protocol/replication/acceptance.py",
+        " or current.kind == RESERVED_KIND:",
+        ":",
+        "-x tests/protocol/core/test_putting.py",
+    ),
+    Mutant(
+        DELETION,
         "announces a private copy that was lost with a former store",
         "protocol/transfers/publication.py",
         "for d in event.held if",

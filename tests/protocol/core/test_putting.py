@@ -428,3 +428,13 @@ def test_an_excluded_node_accepts_and_sends_but_creates_no_holding() -> None:
     assert f.Release((made,)) in out
     assert f.Unlink((private(5),)) in out
     assert only(out, f.Publish) == []
+
+
+@pytest.mark.parametrize("name", ["spore/folders/beta", "spore/retired/watch/run7/00000000000000be"])
+def test_a_user_cannot_delete_a_control_record(name: str) -> None:
+    alpha = Bench().boot()
+    alpha.done(e.Declare(0, name))
+    (declared,) = alpha.catalog.versions(name)
+    (answer,) = only(alpha.done(e.Remove(1, name)), f.Answer)
+    assert answer.error.code == "not_found"
+    assert alpha.catalog.versions(name) == (declared,)
