@@ -104,7 +104,7 @@ class Operators:
             node.handle(Follow(request, record.name))
 
     def _followed(self, node: SimNode, path: str, answer: Answer) -> None:
-        if answer.error or answer.record is None:
+        if answer.error or answer.record is None or node.store.gone:  # the root may vanish during the commit
             return
         there, digest = node.store.files.get(path), answer.record.digest
         if (there is None or there.digest != digest) and digest not in node.store.by_user and not node.store.shared:

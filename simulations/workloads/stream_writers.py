@@ -246,13 +246,16 @@ class StreamWriters:
         oracle, snapshot, catalog = self.oracle, self.rules.snapshots[job.head.name], job.node.disk.catalog
         if not all(map(oracle.elsewhere, snapshot.digests)):
             return [f"the newest snapshot of {job.stream} on {job.node.name} is not whole"]
-        if not job.node.core.streams.is_durable(job.head):
-            return []
+        is_own = job.writer is not None and job.writer.epoch == snapshot.position.epoch
+        if not (is_own and job.node.core.streams.is_durable(job.head)):
+            return []  # a writer prunes earlier epochs only once its current one has a durable snapshot
         writing = {other.writer.epoch for other in self.jobs if other.writer and not other.closed and other is not job}
         listed = [each for each in self.rules.snapshots.values() if catalog.versions(each.name)]
         line = [each for each in snapshot.lineage() if each in listed]
         whole = [each for each in line if job.node.core.streams.whole(catalog.versions(each.name)[0])]
         staying = [*whole[: job.source.KEPT], *(each for each in listed if each not in line)]
+        # A node that rejoins after months replicates its unsent snapshots, whose retirements have expired by then.
+        staying += [each for each in line if (each.writer, each.digests[-1]) in oracle.brought]
         needed = {digest for each in staying for digest in each.digests}
         surplus = [each for each in line if each.digests[-1] not in needed and each.position.epoch not in writing]
         return [f"{job.node.name} has not pruned {each.name}" for each in surplus[:1]]

@@ -123,3 +123,7 @@ def test_a_row_that_every_node_has_is_no_difference() -> None:
 
 def test_a_checkpoint_stays_expired_when_its_writer_is_replaced() -> None:
     assert run("safety", seed=103396).passed
+
+
+def test_a_root_may_vanish_while_a_fetched_file_is_committed() -> None:
+    assert not run("safety", seed=391).violations
