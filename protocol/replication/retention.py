@@ -131,6 +131,8 @@ class Retention:
         names = list(self._names)[:NAMES_PER_TICK]
         self.ctx.catalog.expect(names)
         for name in names:
+            if self.retirements.is_committing(name):
+                continue
             del self._names[name]
             versions = list(self.ctx.catalog.versions(name))
             if len(versions) <= 1 and not any(self._outlived(v) or self._is_dropped_regardless(v) for v in versions):

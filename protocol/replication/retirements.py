@@ -28,6 +28,13 @@ class Retirements:
             return retirement.author == record.origin
         return self._last_index(stream, epoch) <= retirement.through
 
+    def is_committing(self, name: str) -> bool:
+        """Whether the newest retirement of a part's or an index's epoch is not on disk yet, and so may be discarded."""
+        if not is_composite(name):
+            return False
+        retirement = self.ctx.current(retirement_name(called(name), position_of(name).epoch))
+        return retirement is not None and self.ctx.under_way(retirement)
+
     def affected_by(self, record: Record) -> list[Record]:
         """Return the parts and indexes that a newly committed record retires."""
         found = retired_epoch(record.name)

@@ -58,6 +58,14 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/protocol/core/test_streams.py",
     ),
     Mutant(
+        LOSING,
+        "drops a part before its retirement is on disk",
+        "protocol/replication/retention.py",
+        "if self.retirements.is_committing(name):",
+        "if False:",
+        "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
         CORRUPTING,
         "publishes a part at its stream's path",
         "protocol/replication/policy.py",

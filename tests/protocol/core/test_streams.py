@@ -209,6 +209,18 @@ def test_pruning_keeps_a_snapshot_that_watch_reported_as_durable_in_a_bucket():
     assert alpha.contents() == [1, 2, 3, 101, 102, 103]
 
 
+def test_a_part_stays_until_its_retirement_is_on_disk():
+    alpha, indexes = unsent_snapshots(3)
+    part, _ = alpha.view.whole(indexes[1])
+    (event,) = alpha.writer.prune(newest(1))
+    alpha.bench.handle(event)
+    alpha.bench.core.retention.committed(part)  # as the sweep does
+    assert not only(alpha.bench.handle(e.Timer("tick")), f.Release)
+    alpha.bench.settle()
+    alpha.bench.tick()
+    assert alpha.contents() == [1, 3, 101, 103]
+
+
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
     monkeypatch.setattr("protocol.streams.writer.NEEDS_CHARACTERS_MAX", 5)
     alpha = Writing()
