@@ -490,6 +490,8 @@ class Oracle(retention.History):
         self._outlive()
         disk, store = self.disks[node], self.stores[node]
         self._note_destroyed(store, [file.digest for file in store.files.values()])
+        for file in store.files.values() if self.forgotten else ():
+            self._excuse_forgotten(file.digest)
         listed = [record for _, record in sorted(disk.catalog.tables.records.items()) if record.state is State.LIVE]
         records = dict.fromkeys([*(entry.record for entry in disk.pending()), *listed])
         self.salvage.append([r for r in records if store.paths_of(r.digest) or self.has_inline(disk, r.digest)])

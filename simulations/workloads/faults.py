@@ -116,8 +116,15 @@ class Faults:
     def _leave(self, node: SimNode) -> None:
         """Send SIGTERM, which triggers a final flush, and restart the node later."""
         if node.up:
+            life = node.life
             node.handle(Flush(0, node.clock_ms() + LEAVE_MS, leave=True))
-            self.env.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), node.start)
+            self.env.schedule.after(LEAVE_MS + self.random.randint(*AWAY_MS), self._start_after_exit, node, life)
+
+    def _start_after_exit(self, node: SimNode, life: int) -> None:
+        if node.lives(life):  # a frozen clock has delayed the end of its flush
+            self.env.schedule.after(LEAVE_MS, self._start_after_exit, node, life)
+        else:
+            node.start()
 
     def _vanish(self, node: SimNode) -> None:
         ephemeral = [n for n in self._nodes() if self.env.fleet.host(n.name).ephemeral and not n.gone]

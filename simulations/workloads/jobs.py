@@ -169,7 +169,7 @@ class Jobs:
         if not hosts or run.hosts is not hosts or not self._is_busy():
             return
         run.hosts = []
-        if any(host.written is not host.shared or host.written is None for host in hosts):
+        if any(host.written != host.shared or host.written is None for host in hosts):
             hosts[0].node.count_hit("job_died_mid_save")
         for node in (host.node for host in self.random.sample(hosts, machines) if not host.node.gone):
             node.count_hit("job_destroyed" if machines == len(hosts) else "host_destroyed")
@@ -183,7 +183,7 @@ class Jobs:
 
     def _share_written(self, run: Run, host: Host) -> None:
         node = host.node
-        if node.is_ready() and host.written is not host.shared and host.busy_life != node.life:
+        if node.is_ready() and host.written != host.shared and host.busy_life != node.life:
             host.busy_life = node.life
             run_program(node, self._share(run, host))
 
@@ -227,7 +227,7 @@ class Jobs:
         """Until a save is durable, make space for it. The first host also prunes whenever the save has advanced."""
         node, shared, state = host.node, host.shared, (False, False)
         core, space_ms, pause_ms = node.core, node.clock_ms() + POLL_MS, FOLLOW_MS
-        while host.shared is shared and not state[1] and (save := core.streams.save(name, epoch)):
+        while host.shared == shared and not state[1] and (save := core.streams.save(name, epoch)):
             before, state = state, (save.is_whole, save.is_whole and core.streams.has_copies(save.records))
             if state[1]:
                 self._promise(node, run, save)

@@ -126,4 +126,8 @@ def test_a_checkpoint_stays_expired_when_its_writer_is_replaced() -> None:
 
 
 def test_a_root_may_vanish_while_a_fetched_file_is_committed() -> None:
-    assert not run("safety", seed=391).violations
+    assert run("safety", seed=391).passed
+
+
+def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image() -> None:
+    assert run("safety", seed=745).passed
