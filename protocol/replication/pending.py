@@ -172,8 +172,8 @@ class ReplicationBacklog:
 
     def _count_and_settle(self, pending: PendingReplication, holding: Holding) -> bool:
         self._count(pending, holding)
-        if not holding.present or holding.store in pending.receipts:
-            pending.unask(holding.node)
+        if not holding.present or holding.node not in pending.stated or holding.store in pending.receipts:
+            pending.unask(holding.node)  # also if its copy does not count, or no other node would be asked
         return not self.settle_if_durable(pending)
 
     def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:
@@ -333,17 +333,22 @@ class ReplicationBacklog:
         elif holder is not None:
             pending.receipts[holding.store] = holder
         else:
-            pending.stated = tuple(node for node in pending.stated if node != holding.node)
-            if not any(h.store == holding.store for h in self.copies_of(holding.digest)):
+            left = self.copies_of(holding.digest)
+            if not any(h.node == holding.node for h in left):  # a replaced machine retracts only its former store
+                pending.stated = tuple(node for node in pending.stated if node != holding.node)
+            if not any(h.store == holding.store for h in left):
                 pending.receipts.pop(holding.store, None)
 
     def copies_of(self, digest: Digest) -> list[Holding]:
-        """Return a digest's recorded copies, except a dead node's copy that a live node on its root retracted."""
+        """Return a digest's recorded copies, except an absent node's copy that a live node on its root retracted."""
         statements = self.ctx.catalog.statements(digest)
         denied = {h.store: h.seq for h in statements if not h.present and self.members.is_alive(h.node)}
-        return [
-            h for h in statements if h.present and (h.seq > denied.get(h.store, 0) or self.members.is_around(h.node))
-        ]
+        return [h for h in statements if h.present and (h.seq > denied.get(h.store, 0) or self._is_maintained(h))]
+
+    def _is_maintained(self, holding: Holding) -> bool:
+        """Whether a holding's node would retract it itself: it is up or briefly down, and still has that store."""
+        row = self.members.own if holding.node == self.ctx.node else self.members.row(holding.node)
+        return self.members.is_around(holding.node) and (row is None or row.store == holding.store)
 
     def _doubt(self, pending: PendingReplication, holding: Holding) -> None:
         """Note a holder that must acknowledge this record before it counts."""
@@ -388,9 +393,9 @@ class ReplicationBacklog:
     def durable_by(self, record: Record, holdings: Collection[Holding], copies: int = 0) -> bool:
         """Whether these `holdings` make a version durable, without reading the manifest.
 
-        Returns False if a holder is dead but a node on its root is alive: that node may have retracted the copy.
+        Returns False if a holder has died or left a root that has a live node: that node may have retracted the copy.
         """
-        if any(not self.members.is_around(h.node) and self.members.counts(h.node, h.store) for h in holdings):
+        if any(not self._is_maintained(h) and self.members.counts(h.node, h.store) for h in holdings):
             return False
         pending = PendingReplication(record, False, self.origin_store(record))
         for holding in holdings:

@@ -95,3 +95,11 @@ def test_a_save_stays_if_only_the_announcement_of_one_shares_second_copy_may_be_
         if step in (1, 2, 4):
             history.bench.has(*(holding("delta", 10 * history.count + number) for number in (0, 1)))
     assert history.pruned() == ["step-4", "step-2", "step-0"]
+
+
+def test_a_host_whose_copy_has_stopped_counting_is_no_longer_awaited():
+    bench = Bench().boot().connect("beta", "gamma")
+    part = post(bench, ShareWriter(bench.core.streams, STEP, JOB, "1").add(*content(1)))
+    bench.connect("delta")
+    bench.receipt("beta", part)
+    assert sorted(bench.core.backlog.open[part.key].asked) == ["delta", "gamma"]

@@ -7,7 +7,7 @@ from protocol import events as e
 from protocol.composites import Numbers, Position, Retirement, part_name, retirement_name
 from protocol.fleet import Host, Kind
 from protocol.maintenance.takeover import MISSING_MS, PUBLISHED_MS, UNRECORDED_MS
-from tests.support.cores import NOW, Bench, digest, fleet, holding, only, place, record, store_of
+from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, record, store_of
 
 OURS = store_of("shared")
 STREAM, EPOCH = "npz/run7", "00000000000000be"
@@ -120,3 +120,13 @@ def test_a_published_file_is_announced_and_a_missing_one_stops_counting():
     alpha.connect("beta", store=OURS).tick()
     scan(alpha)
     assert [held.node for held in alpha.catalog.holdings(OLDER.digest)] == ["beta"]
+
+
+def test_a_missing_file_stops_counting_although_its_holder_runs_on_another_root():
+    alpha = after_death(PART).connect("beta")
+    alpha.told("beta", replace(member("beta"), seq=(NOW + 1) << 16))
+    listed(alpha)
+    alpha.tick(MISSING_MS)
+    listed(alpha)
+    scan(alpha)
+    assert alpha.core.streams.stores_of(PART.digest) == set()
