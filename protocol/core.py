@@ -97,7 +97,7 @@ class NodeCore:
         self.anti_entropy = self.link or AntiEntropy(ctx, self.members, random, many_rows)
         self.declarations = ControlRecords(ctx)
         self.policy = Policy(ctx, self.members, self.backlog, self.declarations)
-        self.streams = StreamView(self.policy)
+        self.streams = StreamView(self.policy, self.anti_entropy)
         self.publications = Publications(ctx, self.policy, self.deletions, self._tell)
         self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
         self.swarms = self.inbound.swarms

@@ -49,6 +49,7 @@ BACKLOG_GAP_MS = 5_000  # the longest wait for the next page of a backlog from a
 CATCH_UP_MS = 2_000  # after `catch_up`, differences are exchanged at once, even if rows may be in flight
 REST_MS_PER_ROW, REST_MS_MAX = 200, 3_600_000  # between comparisons with a peer that keeps retired records: 1 KB/s
 ROUNDS_MS = 3_000  # for the rounds of one such comparison
+UP_TO_DATE_MS = 3_600_000  # many gossip intervals, and far less than the age at which incomplete data expires
 TRIED_MAX = 100_000  # fingerprints with a backoff; above this, all backoffs are reset
 
 
@@ -94,6 +95,8 @@ class AntiEntropy:
 
     def catch_up(self) -> None:
         """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
+        if self.ctx.now_ms >= self._hurry_until_ms:
+            self._awaited.clear()  # waiting for the rows of an earlier comparison would add a round trip
         self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
         for peer in self.members.sessions:
             self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
@@ -101,6 +104,10 @@ class AntiEntropy:
     def level_with(self, since_ms: int) -> set[NodeId]:
         """Return the connected peers of which we have every row that they had at some time after `since_ms`."""
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
+
+    def is_up_to_date(self) -> bool:
+        """Whether we recently had all rows of a connected peer, and know of none that has many more."""
+        return not self.is_catching_up() and bool(self.level_with(self.ctx.now_ms - UP_TO_DATE_MS))
 
     def on_obsolete(self, record: Record) -> None:
         """Note a received record that retention drops. Catching up need not wait until the peer has dropped it too."""
@@ -111,8 +118,6 @@ class AntiEntropy:
     def _note_lacking(self, peer: NodeId, fingerprints: Iterable[int]) -> None:
         """Record which of a peer's rows we lack. Its later rows do not count, nor rows that we reject."""
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
-        if now >= self._hurry_until_ms:
-            return
         tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
         wanted = (each for each in fingerprints if each not in self._obsolete)
         lacking = frozenset(each for each in wanted if self._tried.get((peer, each), (0, 0))[0] <= tries_max)

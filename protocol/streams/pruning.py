@@ -93,7 +93,7 @@ def retire_foreign(
     indexes = epoch.indexes
     staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
     below = continued + 1
-    if _idle_ms(view, epoch) > GRACE_MS and not _may_resume(view, epoch, continued):
+    if _idle_ms(view, epoch) > GRACE_MS and view.is_up_to_date() and not _may_resume(view, epoch, continued):
         last = _last_in_use(view, stream, epoch)
         staying = {n: i for n, i in staying.items() if n <= continued or view.is_recoverable(i, n <= last)}
         below = max(epoch.records) + 1

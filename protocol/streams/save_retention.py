@@ -66,7 +66,7 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
             is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
         age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
         if not save.is_whole and (is_replaced or not save.indexes):
-            is_surplus |= age_ms > GRACE_MS
+            is_surplus |= age_ms > GRACE_MS and view.is_up_to_date()
         if is_replaced and kind is not None and kind.expire_after_seconds is not None:
             is_surplus |= age_ms > kind.expire_after_seconds * 1000 and view.members.policies_agree()
         is_wanted = view.is_declared(save.name) or in_filter(on_disk, save.name.rpartition("/")[2])

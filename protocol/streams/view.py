@@ -20,6 +20,7 @@ from protocol.composites import (
     retirement_name,
     retirement_of,
 )
+from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.placement.lanes import in_filter
 from protocol.replication.policy import Policy
@@ -67,11 +68,16 @@ class StreamView:
     A save of several hosts is one snapshot, and the index of any of its shares identifies it.
     """
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: Policy, anti_entropy: AntiEntropy) -> None:
+        self._anti_entropy = anti_entropy
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
         # for each epoch that this node writes, the number of the newest index passed to `note_backed_up`, or -1
         self.newest_backed_up: dict[str, int] = {}
+
+    def is_up_to_date(self) -> bool:
+        """Whether old rows that this manifest lacks are missing elsewhere too. A new node cannot tell."""
+        return self.backlog.is_alone or self._anti_entropy.is_up_to_date()
 
     def _below(self, kind: str, prefix: str) -> list[Record]:
         known = self.ctx.catalog.below(f"{kind}/{prefix}".rstrip("/"), EPOCH_RECORDS_MAX)

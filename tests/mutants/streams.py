@@ -6,6 +6,7 @@ from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))
 _ARCHIVE, _PLANNING = "node/backup/streams/archive.py", "node/backup/streams/planning.py"
+_PENDING = "protocol/replication/pending.py"
 _SEEDS, _BACKUPS = "seeds streams", "tests/node/backup/test_stream_archive.py"
 
 STREAM_MUTANTS: tuple[Mutant, ...] = (
@@ -64,6 +65,54 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "if self.retirements.is_committing(name):",
         "if False:",
         "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
+        LOSING,
+        "expires old snapshots while it may lack their rows",
+        _PRUNING,
+        " and view.is_up_to_date()",
+        "",
+        "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
+        LOSING,
+        "expires old saves while it may lack their rows",
+        "protocol/streams/save_retention.py",
+        " and view.is_up_to_date()",
+        "",
+        "-x tests/protocol/core/test_shares.py",
+    ),
+    Mutant(
+        FILLING,
+        "leaves the file of a retired part that is being recorded again",
+        "protocol/replication/retention.py",
+        "self._is_relisted(v) or ",
+        "",
+        "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
+        LOSING,
+        "stops asking a holder that retracts a former store",
+        _PENDING,
+        "if not any(h.node == holding.node for h in left):",
+        "if True:",
+        "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
+        LOSING,
+        "waits forever for a host whose copy does not count",
+        _PENDING,
+        " or holding.node not in pending.stated or",
+        " or",
+        "-x tests/protocol/core/test_share_copies.py",
+    ),
+    Mutant(
+        LOSING,
+        "counts a missing copy whose holder has left the shared root",
+        _PENDING,
+        " and (row is None or row.store == holding.store)",
+        "",
+        "-x tests/protocol/core/test_takeover.py",
     ),
     Mutant(
         CORRUPTING,

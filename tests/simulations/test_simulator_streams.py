@@ -15,6 +15,8 @@ SEEDS = (
     201,  # a node restarts twice with WAL entries whose files were lost with its root
     310,  # a writer rejoins after months with snapshots that were pruned meanwhile
     378,  # a deletion overlaps with the last snapshot, so that the writer ends in an empty epoch
+    779,  # a frozen clock delays a final flush past the planned restart
+    958,  # a writer rejoins after months, and knows only its unsent snapshots
 )
 
 

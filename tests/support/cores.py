@@ -19,6 +19,7 @@ from protocol.core import NodeCore
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import WAKE
 from protocol.replication.pending import PendingReplication
+from protocol.sketch.cells import PREFIX_CELLS
 from protocol.swim import claims
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import Batch, ChunkRange, Digest, Holding, Member, OfferItem, Place, Record, Rows, StoreId
@@ -155,6 +156,10 @@ class Bench:
             fold = self.catalog.sketch().fold()
             self.done(e.SessionUp(node, hello(node, fold, self._boots.get(node, 1), **facts)))
         return self
+
+    def agrees(self, peer: str) -> None:
+        """Have a peer send a sketch that equals this node's."""
+        self.done(e.Received(peer, m.CellsMessage(self.catalog.sketch().cells(0, PREFIX_CELLS))))
 
     def loses(self, node: str) -> list[f.Effect]:
         """Kill a peer, advance until it counts as dead, and return the effects."""

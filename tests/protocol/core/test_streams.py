@@ -221,6 +221,24 @@ def test_a_part_stays_until_its_retirement_is_on_disk():
     assert alpha.contents() == [1, 3, 101, 103]
 
 
+def test_a_retired_part_is_deleted_although_its_file_was_being_recorded_again():
+    alpha, _ = unsent_snapshots(3)
+    alpha.post(*alpha.writer.prune(newest(1)))
+    moved = replace(private(2), inode=99)
+    alpha.bench.handle(e.Withdrawn(private(2), "the disk was moved", aside=moved))
+    alpha.bench.tick()
+    alpha.bench.tick()
+    assert moved in [place for unlink in only(alpha.bench.effects, f.Unlink) for place in unlink.places]
+
+
+def test_a_holder_is_still_asked_for_an_inherited_part_after_it_retracts_a_former_store():
+    bench, parent = after_beta()
+    alpha = Writing(bench, parent)
+    inherited = alpha.view.whole(alpha.commit(103, 2))[0]
+    bench.told("gamma", holding("gamma", 2, present=False, store=b"former.........."))
+    assert sorted(bench.core.backlog.open[inherited.key].stated) == ["delta", "gamma"]
+
+
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
     monkeypatch.setattr("protocol.streams.writer.NEEDS_CHARACTERS_MAX", 5)
     alpha = Writing()
@@ -314,8 +332,24 @@ def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_gra
     alpha = Writing(bench)
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
     bench.tick(pruning.GRACE_MS + 1_000)
+    bench.agrees("gamma")
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
     assert alpha.contents() == [1, 101]
+
+
+@pytest.mark.parametrize("state", ["has no session", "has not compared", "is receiving rows"])
+def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
+    bench = Bench().has(replace(their_index(3, 102, "0 2"), origin="alpha")).boot()  # from its WAL, after a rejoin
+    if state != "has no session":
+        bench.connect("gamma")
+    bench.tick(pruning.GRACE_MS + 1_000)
+    if state == "is receiving rows":
+        bench.agrees("gamma")
+        bench.core.anti_entropy.on_backlog_page()
+    alpha = Writing(bench)
+    alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
+    alpha.apply(alpha.writer.prune(newest(1), ended=True))
+    assert alpha.contents() == [102]
 
 
 def test_a_backup_keeps_an_incomplete_snapshot_only_until_the_stream_has_gone_on():
@@ -326,6 +360,7 @@ def test_a_backup_keeps_an_incomplete_snapshot_only_until_the_stream_has_gone_on
     bench.told("gamma", *records, *(holding(node, n) for node in ("gamma", "delta") for n in (1, 101, 102)))
     alpha = Writing(bench, records[0])
     bench.tick(pruning.GRACE_MS + 1_000)
+    bench.agrees("gamma")
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
     alpha.commit(103, 1)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM, alpha.writer.epoch))
