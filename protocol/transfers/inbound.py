@@ -285,6 +285,8 @@ class Inbound:
             wanted = self.wanted.pop(digest)
             if self.policy.holds(digest) or digest in self.arriving:
                 continue
+            if wanted.tries and self.policy.refusal(wanted.record).code is Code.DELETED:
+                continue  # it was deleted since the first attempt
             self.wanted[digest] = wanted  # moves it to the end of the queue
             sources = holders(self.ctx, self.members, digest, wanted.offered_by)
             if not sources:

@@ -115,6 +115,14 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/protocol/core/test_takeover.py",
     ),
     Mutant(
+        FILLING,
+        "retries the download of a retired part forever",
+        "protocol/transfers/inbound.py",
+        "if wanted.tries and self.policy.refusal(wanted.record).code is Code.DELETED:",
+        "if False:",
+        "-x tests/protocol/core/test_streams.py",
+    ),
+    Mutant(
         CORRUPTING,
         "publishes a part at its stream's path",
         "protocol/replication/policy.py",

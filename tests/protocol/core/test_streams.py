@@ -239,6 +239,17 @@ def test_a_holder_is_still_asked_for_an_inherited_part_after_it_retracts_a_forme
     assert sorted(bench.core.backlog.open[inherited.key].stated) == ["delta", "gamma"]
 
 
+@pytest.mark.parametrize("is_retired", [False, True])
+def test_a_failed_download_is_repeated_unless_its_part_was_retired(is_retired):
+    bench, _ = after_beta()
+    bench.core.inbound.fetch_again(their_part(0, 1))
+    assert sent(bench.tick(), m.UploadRequest)
+    if is_retired:
+        bench.told("gamma", retirement(Retirement(4)))
+    asked = [each for _, request in sent(bench.tick(60_000), m.UploadRequest) for each in request.digests]
+    assert (digest(1) in asked) != is_retired
+
+
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
     monkeypatch.setattr("protocol.streams.writer.NEEDS_CHARACTERS_MAX", 5)
     alpha = Writing()
