@@ -53,6 +53,13 @@ class Policy:
             return False
         return self.ctx.states(digest) or any(h.store == self.ctx.store for h in self.backlog.copies_of(digest))
 
+    def can_acknowledge(self, record: Record) -> bool:
+        """Whether this node may tell a sender that our store has a version.
+
+        A part belongs to the one node on a shared root that stored it, which may delete it without knowing this record.
+        """
+        return self.ctx.states(record.digest) if is_composite(record.name) else self.holds(record.digest)
+
     def receives(self, kind: str) -> bool:
         """Whether this node may hold a kind, according to the hosts file or its join token."""
         return not self.ctx.excluded and self.ctx.fleet.receives(self.ctx.node, kind)

@@ -179,7 +179,7 @@ class Inbound:
             return m.LEAVING
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
-        if self.policy.holds(record.digest) and not unproven:
+        if self.policy.can_acknowledge(record) and not unproven:
             known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"
         if record.digest in self.arriving:

@@ -70,7 +70,7 @@ class IndirectQueries:
             self._answered(query)
         else:
             records = [self.ctx.catalog.record(key) for key in query.keys]
-            held = tuple(record.key for record in records if record is not None and self.ctx.holds(record.digest))
+            held = tuple(record.key for record in records if record is not None and self.ctx.states(record.digest))
             if held:
                 self.ctx.send(peer, replace(query, keys=held, answer=True))
 

@@ -123,6 +123,14 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/protocol/core/test_streams.py",
     ),
     Mutant(
+        LOSING,
+        "acknowledges a part that only another node on its root holds",
+        "protocol/transfers/inbound.py",
+        "self.policy.can_acknowledge(record)",
+        "self.policy.holds(record.digest)",
+        "-x tests/protocol/core/test_takeover.py",
+    ),
+    Mutant(
         CORRUPTING,
         "publishes a part at its stream's path",
         "protocol/replication/policy.py",

@@ -4,10 +4,11 @@ from dataclasses import replace
 
 from protocol import effects as f
 from protocol import events as e
+from protocol import messages as m
 from protocol.composites import Numbers, Position, Retirement, part_name, retirement_name
 from protocol.fleet import Host, Kind
 from protocol.maintenance.takeover import MISSING_MS, PUBLISHED_MS, UNRECORDED_MS
-from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, record, store_of
+from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, record, sent, store_of
 
 OURS = store_of("shared")
 STREAM, EPOCH = "npz/run7", "00000000000000be"
@@ -130,3 +131,11 @@ def test_a_missing_file_stops_counting_although_its_holder_runs_on_another_root(
     listed(alpha)
     scan(alpha)
     assert alpha.core.streams.stores_of(PART.digest) == set()
+
+
+def test_a_node_acknowledges_no_part_that_only_another_node_on_its_root_holds():
+    alpha = group(PART, OLDER)
+    (reserve,) = only(alpha.offer("gamma", PART, OLDER), f.Reserve)
+    assert [item.record for item in reserve.parcels] == [PART]
+    query = m.IndirectQuery("delta", "alpha", (PART.key,), answer=False)
+    assert sent(alpha.hears("gamma", query), m.IndirectQuery) == []
