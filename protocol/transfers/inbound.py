@@ -283,7 +283,8 @@ class Inbound:
         answering = Counter(incoming.peer for incoming in self.incoming.values() if incoming.answers)
         for digest in self._due(now):
             wanted = self.wanted.pop(digest)
-            if self.policy.holds(digest) or digest in self.arriving:
+            is_held = self.policy.can_acknowledge(wanted.record) if wanted.offered_by else self.policy.holds(digest)
+            if is_held or digest in self.arriving:
                 continue
             if wanted.tries and self.policy.refusal(wanted.record).code is Code.DELETED:
                 continue  # it was deleted since the first attempt

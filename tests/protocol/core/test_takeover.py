@@ -139,3 +139,10 @@ def test_a_node_acknowledges_no_part_that_only_another_node_on_its_root_holds():
     assert [item.record for item in reserve.parcels] == [PART]
     query = m.IndirectQuery("delta", "alpha", (PART.key,), answer=False)
     assert sent(alpha.hears("gamma", query), m.IndirectQuery) == []
+
+
+def test_a_node_fetches_a_root_peers_part_if_its_sender_cannot_upload_it():
+    alpha = group(PART)
+    alpha.offer("gamma", PART)
+    alpha.handle(e.Reserved("gamma", 7, ((),), ("",)))
+    assert [reserve.peer for reserve in only(alpha.hears("gamma", m.Unreachable(7)), f.Reserve)] == ["alpha"]
