@@ -24,7 +24,7 @@ therefore spaced out in proportion to its surplus rows. New rows still reach it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from random import Random
 
 from protocol import messages as m
@@ -72,6 +72,7 @@ class AntiEntropy:
         self._rests: dict[NodeId, tuple[int, int]] = {}  # by older peer: when the last comparison began, and the pause
         self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
+        self._complete_ms: dict[NodeId, int] = {}  # when a comparison last found no row that only the peer has
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
         self._obsolete: set[int] = set()  # the fingerprints of received records that retention drops
 
@@ -95,8 +96,6 @@ class AntiEntropy:
 
     def catch_up(self) -> None:
         """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
-        if self.ctx.now_ms >= self._hurry_until_ms:
-            self._awaited.clear()  # waiting for the rows of an earlier comparison would add a round trip
         self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
         for peer in self.members.sessions:
             self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
@@ -106,8 +105,9 @@ class AntiEntropy:
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
 
     def is_up_to_date(self) -> bool:
-        """Whether we recently had all rows of a connected peer, and know of none that has many more."""
-        return not self.is_catching_up() and bool(self.level_with(self.ctx.now_ms - UP_TO_DATE_MS))
+        """Whether we recently had all rows of every connected peer. Unlike in `level_with`, rejected rows count."""
+        oldest_ms = min((self._complete_ms.get(peer, 0) for peer in self.members.sessions), default=0)
+        return self.ctx.now_ms - oldest_ms < UP_TO_DATE_MS and not self.is_catching_up()
 
     def on_obsolete(self, record: Record) -> None:
         """Note a received record that retention drops. Catching up need not wait until the peer has dropped it too."""
@@ -115,9 +115,13 @@ class AntiEntropy:
             self._obsolete.clear()
         self._obsolete.add(record_fingerprint(cluster_key(self.ctx.fleet.cluster), record))
 
-    def _note_lacking(self, peer: NodeId, fingerprints: Iterable[int]) -> None:
+    def _note_lacking(self, peer: NodeId, fingerprints: Collection[int]) -> None:
         """Record which of a peer's rows we lack. Its later rows do not count, nor rows that we reject."""
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
+        if self._obsolete.issuperset(fingerprints):
+            self._complete_ms[peer] = now
+        if now >= self._hurry_until_ms:
+            return
         tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
         wanted = (each for each in fingerprints if each not in self._obsolete)
         lacking = frozenset(each for each in wanted if self._tried.get((peer, each), (0, 0))[0] <= tries_max)

@@ -173,7 +173,7 @@ class ReplicationBacklog:
     def _count_and_settle(self, pending: PendingReplication, holding: Holding) -> bool:
         self._count(pending, holding)
         if not holding.present or holding.node not in pending.stated or holding.store in pending.receipts:
-            pending.unask(holding.node)  # also if its copy does not count, or no other node would be asked
+            pending.unask(holding.node)  # even if its copy does not count, so that another node is asked
         return not self.settle_if_durable(pending)
 
     def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:

@@ -144,7 +144,7 @@ class Retention:
             if versions[0].state is State.LIVE and versions[0] not in drops:
                 self._name_held(versions[0])
             moving = drops and self.ctx.is_naming(versions[0])  # the version that it displaces is about to move
-            if moving or any(self._is_relisted(v) or self._hides_sharers(v, drops) for v in drops):
+            if moving or any(self._is_being_recorded(v) or self._hides_sharers(v, drops) for v in drops):
                 self._names[name] = None
                 continue
             if drops:
@@ -157,7 +157,7 @@ class Retention:
         apart = conflict_of(self.ctx, version)
         return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
 
-    def _is_relisted(self, version: Record) -> bool:
+    def _is_being_recorded(self, version: Record) -> bool:
         """Whether a file of a version is being recorded. Dropping the version now would leave that file behind."""
         places = self.ctx.places(version.digest) if self.ctx.coming(version.digest) else ()
         return any(place != self.ctx.catalog.place(place.path) for place in places)

@@ -76,7 +76,7 @@ class StreamView:
         self.newest_backed_up: dict[str, int] = {}
 
     def is_up_to_date(self) -> bool:
-        """Whether old rows that this manifest lacks are missing elsewhere too. A new node cannot tell."""
+        """Whether this node has no peers, or recently had all rows of the connected ones."""
         return self.backlog.is_alone or self._anti_entropy.is_up_to_date()
 
     def _below(self, kind: str, prefix: str) -> list[Record]:

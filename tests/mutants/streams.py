@@ -86,7 +86,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "leaves the file of a retired part that is being recorded again",
         "protocol/replication/retention.py",
-        "self._is_relisted(v) or ",
+        "self._is_being_recorded(v) or ",
         "",
         "-x tests/protocol/core/test_streams.py",
     ),

@@ -157,9 +157,12 @@ class Bench:
             self.done(e.SessionUp(node, hello(node, fold, self._boots.get(node, 1), **facts)))
         return self
 
-    def agrees(self, peer: str) -> None:
-        """Have a peer send a sketch that equals this node's."""
-        self.done(e.Received(peer, m.CellsMessage(self.catalog.sketch().cells(0, PREFIX_CELLS))))
+    def compares(self, *peers: str, rows: Sequence[Record] = ()) -> None:
+        """Have peers send the sketch of this node's rows and these further ones."""
+        theirs = MemoryCatalog(self.fleet.cluster, "peer")
+        theirs.apply([*map(Batch, self.catalog.rows_pages(1_000)), Batch(Rows(tuple(rows)))])
+        for peer in peers:
+            self.done(e.Received(peer, m.CellsMessage(theirs.sketch().cells(0, PREFIX_CELLS))))
 
     def loses(self, node: str) -> list[f.Effect]:
         """Kill a peer, advance until it counts as dead, and return the effects."""

@@ -228,7 +228,7 @@ def test_retention_keeps_whole_saves_across_attempts():
     assert history.pruned() == ["step-4", "step-4", "step-3", "best"]
     history.bench.tick(pruning.GRACE_MS)
     assert history.pruned() == ["step-4", "step-4", "step-3", "best"]  # this node may only lack the other share
-    history.bench.agrees("gamma")
+    history.bench.compares("gamma", "delta")
     assert history.pruned() == ["step-4", "step-3", "best"]
     assert len(history.bench.catalog.below("spore-part", 100)) == 6
 

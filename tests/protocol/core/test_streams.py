@@ -343,19 +343,23 @@ def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_gra
     alpha = Writing(bench)
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
     bench.tick(pruning.GRACE_MS + 1_000)
-    bench.agrees("gamma")
+    bench.compares("gamma", "delta")
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
     assert alpha.contents() == [1, 101]
 
 
-@pytest.mark.parametrize("state", ["has no session", "has not compared", "is receiving rows"])
+@pytest.mark.parametrize("state", ["has no session", "agrees with one peer", "lacks a row", "is receiving rows"])
 def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
     bench = Bench().has(replace(their_index(3, 102, "0 2"), origin="alpha")).boot()  # from its WAL, after a rejoin
     if state != "has no session":
-        bench.connect("gamma")
+        bench.connect("gamma", "delta")
     bench.tick(pruning.GRACE_MS + 1_000)
+    bench.compares("gamma")
+    for _ in range(8 if state == "lacks a row" else 0):  # it requests the row, and never gets it
+        bench.now_ms += 300_000
+        bench.compares("delta", rows=[their_part(0, 1)])
     if state == "is receiving rows":
-        bench.agrees("gamma")
+        bench.compares("delta")
         bench.core.anti_entropy.on_backlog_page()
     alpha = Writing(bench)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
@@ -371,7 +375,7 @@ def test_a_backup_keeps_an_incomplete_snapshot_only_until_the_stream_has_gone_on
     bench.told("gamma", *records, *(holding(node, n) for node in ("gamma", "delta") for n in (1, 101, 102)))
     alpha = Writing(bench, records[0])
     bench.tick(pruning.GRACE_MS + 1_000)
-    bench.agrees("gamma")
+    bench.compares("gamma", "delta")
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
     alpha.commit(103, 1)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM, alpha.writer.epoch))
