@@ -143,6 +143,8 @@ class SnapshotRules:
             for snapshot, index in self._kept():
                 whole = all((snapshot.position.epoch, digest) in listed for digest in snapshot.digests)
                 is_forgotten = any(len(self._destroyed(d)) >= oracle.needed(index) for d in snapshot.digests)
+                # A single node's new machine gets the records with `adopt` from the bucket, which is not simulated.
+                is_forgotten |= oracle.has_forgotten(node) and all(map(self._is_backed_up, snapshot.digests))
                 if not (whole or is_forgotten or self._is_excused(snapshot, index)):
                     oracle.violation(f"{index.name} was durable and is kept, and {node} lacks some of its records")
             for path, file in store.files.items():

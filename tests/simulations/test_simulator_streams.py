@@ -17,6 +17,7 @@ SEEDS = (
     378,  # a deletion overlaps with the last snapshot, so that the writer ends in an empty epoch
     779,  # a frozen clock delays a final flush past the planned restart
     958,  # a writer rejoins after months, and knows only its unsent snapshots
+    1338,  # a single node is replaced, and only its bucket has the snapshot
 )
 
 
