@@ -167,9 +167,8 @@ class Sweep:
         """Announce, publish, fetch or repair one committed record, as needed."""
         if self.retention.has_dropped(record) or self.retention.beyond(record):
             return
-        if not self.ctx.holds(record.digest) and self.inbound.publications.is_unannounced(record.digest):
+        if not self.ctx.holds(record.digest):
             self.inbound.publications.announce_if_intact(record.digest)
-            return
         if self._is_adopted_without_copy(record):
             self.inbound.publications.publish_later(record)
         if record.key in self.backlog.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):

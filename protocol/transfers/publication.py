@@ -313,16 +313,16 @@ class Publications:
         The file comes from a WAL entry, was moved aside before its record arrived, or was retracted by a node on our
         shared root. The manifest and the WAL outlive a lost root, so neither proves that the file exists.
         """
-        if self.is_unannounced(digest):
+        if self._is_unannounced(digest):
             self.ctx.emit(CheckHeld(self.ctx.node, (digest,), (digest,)))
 
     def on_held_checked(self, event: HeldChecked) -> None:
         """Announce the intact files, except those that were announced or deleted during the check."""
-        rows = Rows(holdings=tuple(self.ctx.holding(d, True) for d in event.held if self.is_unannounced(d)))
+        rows = Rows(holdings=tuple(self.ctx.holding(d, True) for d in event.held if self._is_unannounced(d)))
         if rows:
             self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
-    def is_unannounced(self, digest: Digest) -> bool:
+    def _is_unannounced(self, digest: Digest) -> bool:
         """Whether the manifest lists a private file with this digest that this node should announce and has not."""
         if self.ctx.excluded or self.ctx.states(digest):
             return False

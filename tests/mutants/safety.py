@@ -794,7 +794,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "announces a private copy that was deleted during its check",
         "protocol/transfers/publication.py",
-        " if self.is_unannounced(d)))",
+        " if self._is_unannounced(d)))",
         "))",
         "-x tests/protocol/core/test_pending.py",
     ),
