@@ -73,6 +73,7 @@ class AntiEntropy:
         self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._complete_ms: dict[NodeId, int] = {}  # when a comparison last found no row that only the peer has
+        self._behind_ms: dict[NodeId, int] = {}  # when a later comparison found such a row, or too many differences
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
         self._obsolete: set[int] = set()  # the fingerprints of received records that retention drops
 
@@ -105,9 +106,10 @@ class AntiEntropy:
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
 
     def is_up_to_date(self) -> bool:
-        """Whether we recently had all rows of every connected peer. Unlike in `level_with`, rejected rows count."""
-        oldest_ms = min((self._complete_ms.get(peer, 0) for peer in self.members.sessions), default=0)
-        return self.ctx.now_ms - oldest_ms < UP_TO_DATE_MS and not self.is_catching_up()
+        """Whether we recently had all rows of every connected peer, and no peer has shown us a missing row since."""
+        since_ms = self.ctx.now_ms - UP_TO_DATE_MS
+        complete_ms = min((self._complete_ms.get(peer, 0) for peer in self.members.sessions), default=0)
+        return max(self._behind_ms.values(), default=0) < since_ms < complete_ms and not self.is_catching_up()
 
     def on_obsolete(self, record: Record) -> None:
         """Note a received record that retention drops. Catching up need not wait until the peer has dropped it too."""
@@ -120,6 +122,7 @@ class AntiEntropy:
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
         if self._obsolete.issuperset(fingerprints):
             self._complete_ms[peer] = now
+            self._behind_ms.pop(peer, None)
         if now >= self._hurry_until_ms:
             return
         tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
@@ -204,6 +207,7 @@ class AntiEntropy:
         if self._handle_newcomer(peer, own.fold()[0], theirs.fold[0]) or self._still_settling(peer):
             return
         found = decode(own, theirs)
+        self._behind_ms[peer] = self.ctx.now_ms  # unless `_note_lacking` finds no missing row
         if found.complete:
             self.larger_peers.clear()
             self.tables.level()
