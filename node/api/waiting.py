@@ -69,6 +69,7 @@ async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: 
     view, enough = agent.core.streams, agent.core.backlog.enough
     lacking = [record for record in _whole(agent, index) if not enough(record, copies, domains)]
     await ask_all(agent, (e.Await(0, record.name, copies, domains, until_ms) for record in lacking))
+    view.note_durable(index)
     return {
         "name": called(index.name),
         "digest": index.digest.hex(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from protocol.composites import (
@@ -72,8 +72,8 @@ class StreamView:
         self._anti_entropy = anti_entropy
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
-        # for each epoch that this node writes, the number of the newest index passed to `note_backed_up`, or -1
-        self.newest_backed_up: dict[str, int] = {}
+        # for each epoch that this node writes, the number of the newest index passed to `note_durable`, or -1
+        self.newest_durable: dict[str, int] = {}
 
     def is_up_to_date(self) -> bool:
         """Whether this node has no peers, or recently had all rows of the connected ones."""
@@ -195,30 +195,45 @@ class StreamView:
     def is_durable(self, index: Record) -> bool:
         """Whether the index and every part have their remote copies, or a bucket has them if the node has no peers."""
         records = self.whole(index) if self._has_copies(index) else None
-        return records is not None and self.has_copies(records)
+        if records is None or not self.has_copies(records):
+            return False
+        self.note_durable(index)
+        return True
 
     def best_replicated(self, indexes: Sequence[Record]) -> list[int]:
-        """Return the positions of the snapshots, given newest first, that have had more copies than every later one.
+        """Return the positions of the snapshots, given newest first, that have or had more copies than all later ones.
 
         Any node may have reported one of them as durable: before a holder was lost, before `min_copies` rose, or to a
         command that asked for fewer copies.
         """
+        present = self._with_more_copies(indexes, lambda record: len(self.backlog.receipts(record)))
+        return sorted({*present, *self._with_more_copies(indexes, self.copies_made)})
+
+    def _with_more_copies(self, indexes: Sequence[Record], count: Callable[[Record], int]) -> list[int]:
         positions, most = [], 0
+        weakest: dict[str, int] = {}  # by epoch, a part with at most `most` copies; this keeps a chain's cost linear
         for at, index in enumerate(indexes):
-            records = self.whole(index) if self.copies_made(index) > most else None
-            if records and all(self.copies_made(record) > most for record in reversed(records)):
+            epoch = position_of(index.name).epoch
+            if count(index) <= most or weakest.get(epoch, -1) in (needs_of(index) or ()):
+                continue
+            counts = [(max(most, count(r)), position_of(r.name).number) for r in self.whole(index) or ()]
+            copies, weakest[epoch] = min(counts, default=(0, -1))
+            if copies > most:
                 positions.append(at)
-                most = min(map(self.copies_made, records))
+                most = copies
         return positions
 
-    def note_backed_up(self, index: Record) -> None:
-        """Make this node's writer keep a snapshot that is reported as durable because a bucket has it."""
+    def note_durable(self, index: Record) -> None:
+        """Make this node's writer keep a snapshot that is reported as durable, until a later one is.
+
+        Unlike `best_replicated`, this takes buckets, failure domains and ephemeral holders into account.
+        """
         epoch, number = position_of(index.name)
-        if number > self.newest_backed_up.get(epoch, number):
-            self.newest_backed_up[epoch] = number
+        if number > self.newest_durable.get(epoch, number):
+            self.newest_durable[epoch] = number
 
     def copies_made(self, record: Record) -> int:
-        """Count a record's remote copies, including lost ones. Those of a share count once one is outside its job."""
+        """Count a record's remote copies, including lost ones. A share needs a copy outside its job, or has none."""
         origin_store, job_nodes = self.backlog.origin_store(record), text_in(record.meta, JOB_NODES)
         # A retraction from before the record belongs to an earlier record with the same content.
         stated = (h for h in self.ctx.catalog.statements(record.digest) if h.present or h.seq > record.hlc)

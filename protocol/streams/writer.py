@@ -70,12 +70,12 @@ class EpochWriter:
         self.epoch = f"{self._random.getrandbits(64):016x}"
         self._after = position_of(self.head.name) if self.head else None
         self._next = 0
-        self.view.newest_backed_up[self.epoch] = -1
+        self.view.newest_durable[self.epoch] = -1
         self._numbers: dict[Digest, int] = {}
         self._unindexed: set[int] = set()  # added since the last snapshot, so pruning must leave them alone
 
     def _replace_epoch(self) -> None:
-        self.view.newest_backed_up.pop(self.epoch, None)
+        self.view.newest_durable.pop(self.epoch, None)
         self._start_epoch()
 
     def _allocate(self, digest: Digest) -> Position:
@@ -208,8 +208,11 @@ class EpochWriter:
     def prune(self, policy: KeepPolicy, ended: bool = False) -> list[Declare]:
         """Return the retirements of the snapshots that a policy does not keep. With `ended`, this writer stops.
 
-        The newest snapshot stays regardless, and so does the one after the newest durable one, whose upload is furthest
-        along. So does each of `_restore_points`, and the policy is also applied to the history up to it.
+        These snapshots stay regardless:
+
+        - the newest;
+        - the one after the newest durable one, because its upload is furthest along;
+        - each of `_restore_points`, with what the policy keeps of the history up to that point.
         """
         self._leave_foreign_retirement()
         epochs = self.view.epochs(self.stream)
@@ -225,7 +228,7 @@ class EpochWriter:
         for at in self._restore_points(ours, durable):
             required += [*ours[at : at + 1], *policy(history[at:])]
         if ended:
-            self.view.newest_backed_up.pop(self.epoch, None)
+            self.view.newest_durable.pop(self.epoch, None)
         kept = {index.key for index in (*required, *policy(history))}
         needed = pruning.needed_by({n: i for n, i in own.indexes.items() if i.key in kept}, self._unindexed)
         events = []
@@ -246,8 +249,8 @@ class EpochWriter:
     def _restore_points(self, ours: Sequence[Record], durable: int) -> list[int]:
         """Return the positions in `ours`, which is newest first, of the snapshots that a user may rely on.
 
-        They are the newest durable one and, among the later ones, those with the most copies or with a backup.
+        They are the newest durable one and, among the later ones, the best replicated and the last reported.
         """
-        later, number = ours[:durable], self.view.newest_backed_up.get(self.epoch)
-        backed_up = (at for at, index in enumerate(later) if position_of(index.name).number == number)
-        return sorted({durable, *self.view.best_replicated(later), *backed_up})
+        later, number = ours[:durable], self.view.newest_durable.get(self.epoch)
+        reported = (at for at, index in enumerate(later) if position_of(index.name).number == number)
+        return sorted({durable, *self.view.best_replicated(later), *reported})

@@ -219,6 +219,7 @@ class StreamWriters:
         answers = yield [Await(0, record.name, 0, 0, node.clock_ms() + WAIT_MS) for record in lacking]
         if not any(answer.error for answer in answers) and core.streams.whole(index) is not None:
             node.count_hit("snapshot_awaited")
+            core.streams.note_durable(index)
             self.rules.reported_durable(index)
 
     def _prune(self, job: Job, writer: EpochWriter, ended: bool = False) -> list[Declare]:

@@ -14,8 +14,8 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "calls a snapshot durable when only its index is",
         _VIEW,
-        "return records is not None and self.has_copies(records)",
-        "return records is not None",
+        "if records is None or not self.has_copies(records):",
+        "if records is None:",
         _SEEDS,
     ),
     Mutant(

@@ -112,7 +112,7 @@ class WatchHandler:
         records = view.whole(index) if buckets.each else None
         if records is None or not all(view.backlog.enough(r, 0, 0) or buckets.having(r) for r in records):
             return False
-        view.note_backed_up(index)
+        view.note_durable(index)
         return True
 
     async def snapshots(self, name: str) -> list[JsonObject]:

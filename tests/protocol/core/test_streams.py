@@ -163,7 +163,7 @@ def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
     alpha.replicate(*alpha.view.whole(latest))
     alpha.apply(alpha.writer.prune(newest(1), ended=True))
     assert alpha.contents() == [5, 105]
-    assert alpha.view.newest_backed_up == {}
+    assert alpha.view.newest_durable == {}
 
 
 def unsent_snapshots(count):
@@ -177,9 +177,13 @@ def unsent_snapshots(count):
 
 @pytest.mark.parametrize("change", ["lost holder", "higher min_copies"])
 def test_pruning_keeps_the_last_snapshots_that_were_durable_although_nobody_asked_the_writer(change):
-    alpha, indexes = unsent_snapshots(7)
-    for index in indexes[1:4]:
-        alpha.replicate(*alpha.view.whole(index))
+    alpha, indexes = Writing(), []
+    for step in range(1, 8):
+        part = alpha.add(step)
+        indexes.append(alpha.commit(100 + step, step))
+        if step in (2, 3, 4):
+            alpha.replicate(part, indexes[-1])
+            assert alpha.view.remote_copies(indexes[-1]) == 2
     if change == "lost holder":
         alpha.bench.told("gamma", *(holding("gamma", number, seq=1 << 62, present=False) for number in (2, 3, 4)))
     else:
@@ -192,7 +196,7 @@ def test_pruning_keeps_the_last_snapshots_that_were_durable_although_nobody_aske
 def test_pruning_keeps_the_newest_snapshot_for_each_number_of_copies():
     alpha, indexes = unsent_snapshots(6)
     alpha.replicate(*alpha.view.whole(indexes[1]))
-    alpha.bench.told("gamma", holding("gamma", 2, seq=1 << 62, present=False))
+    alpha.bench.told("gamma", *(holding(node, 2, seq=1 << 62, present=False) for node in ("gamma", "delta")))
     for each in (*alpha.view.whole(indexes[2]), *alpha.view.whole(indexes[3]), indexes[4]):
         alpha.bench.receipt("delta", each)
     alpha.bench.told("gamma", holding("gamma", 5, seq=1, present=False))  # an earlier record had the same content
@@ -248,6 +252,27 @@ def test_a_failed_download_is_repeated_unless_its_part_was_retired(is_retired):
         bench.told("gamma", retirement(Retirement(4)))
     asked = [each for _, request in sent(bench.tick(60_000), m.UploadRequest) for each in request.digests]
     assert (digest(1) in asked) != is_retired
+
+
+def test_pruning_keeps_a_snapshot_with_a_copy_if_a_later_one_has_lost_all_its_copies():
+    alpha, indexes = unsent_snapshots(3)
+    for index in indexes[1:]:
+        alpha.replicate(*alpha.view.whole(index))
+    lost = (("gamma", 2), ("gamma", 3), ("delta", 3))
+    alpha.bench.told("gamma", *(holding(node, number, seq=1 << 62, present=False) for node, number in lost))
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 3, 101, 102, 103]
+
+
+def test_a_chain_of_snapshots_whose_base_has_no_copy_is_not_read_once_per_snapshot(monkeypatch):
+    alpha, read = Writing(), []
+    alpha.add(1)
+    for number in range(101, 121):
+        alpha.bench.receipt("gamma", alpha.commit(number, 1, *range(101, number)))
+    whole = alpha.view.whole
+    monkeypatch.setattr(alpha.view, "whole", lambda index: read.append(index) or whole(index))
+    assert alpha.view.best_replicated(alpha.view.snapshots(STREAM)) == []
+    assert len(read) == 2
 
 
 def test_fragmented_numbers_start_a_new_epoch(monkeypatch):
@@ -355,6 +380,8 @@ def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
         bench.connect("gamma", "delta")
     bench.tick(pruning.GRACE_MS + 1_000)
     bench.compares("gamma")
+    if state == "lacks a row":
+        bench.compares("delta")
     for _ in range(8 if state == "lacks a row" else 0):  # it requests the row, and never gets it
         bench.now_ms += 300_000
         bench.compares("delta", rows=[their_part(0, 1)])
