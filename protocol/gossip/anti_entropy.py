@@ -161,6 +161,7 @@ class AntiEntropy:
         self._rests.pop(peer, None)
         if own[0] * NEARLY_NONE < fold[0] and not self._keeps_retired(peer):
             self.larger_peers.add(peer)
+            self._behind_ms[peer] = self.ctx.now_ms
         if fold == own:
             self._agree(peer)
             return
@@ -251,6 +252,7 @@ class AntiEntropy:
         if self.is_receiving_backlog():
             return False
         if ours * NEARLY_NONE < theirs and not self._keeps_retired(peer):
+            self._behind_ms[peer] = self.ctx.now_ms
             if not self.tables.read(peer, ours, theirs, theirs - ours):
                 self.ctx.send(peer, m.Lacking(()))
                 self.on_backlog_page()

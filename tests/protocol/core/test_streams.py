@@ -15,7 +15,20 @@ from protocol.fleet import ExternalStorage, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
-from tests.support.cores import NOW, Bench, digest, fleet, holding, offered_to, only, private, record, refusal, sent
+from tests.support.cores import (
+    NOW,
+    Bench,
+    digest,
+    fleet,
+    hello,
+    holding,
+    offered_to,
+    only,
+    private,
+    record,
+    refusal,
+    sent,
+)
 
 STREAM = "watch/run7"
 THEIRS = "00000000000000be"
@@ -373,7 +386,9 @@ def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_gra
     assert alpha.contents() == [1, 101]
 
 
-@pytest.mark.parametrize("state", ["has no session", "agrees with one peer", "lacks a row", "is receiving rows"])
+@pytest.mark.parametrize(
+    "state", ["has no session", "agrees with one peer", "lacks a row", "is receiving rows", "met a larger peer"]
+)
 def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
     bench = Bench().has(replace(their_index(3, 102, "0 2"), origin="alpha")).boot()  # from its WAL, after a rejoin
     if state != "has no session":
@@ -388,6 +403,11 @@ def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
     if state == "is receiving rows":
         bench.compares("delta")
         bench.core.anti_entropy.on_backlog_page()
+    if state == "met a larger peer":
+        bench.done(e.SessionUp("beta", hello("beta", (500, 1))))
+        bench.loses("beta")
+        bench.tick(10_000)
+        bench.compares("gamma", "delta")
     alpha = Writing(bench)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
     alpha.apply(alpha.writer.prune(newest(1), ended=True))
