@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sqlite3
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -26,6 +26,7 @@ BETWEEN = 6  # rows from the middle; the rest come from both ends, where rows ar
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
+DISTINCTIVE_CHARACTERS = 10  # a value of this length, such as a timestamp or an id, rarely recurs by chance
 _NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
 _ROWID_WORDS = ("rowid", "_rowid_", "oid")
 _TABLES = (
@@ -142,7 +143,7 @@ def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample |
 
 
 def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
-    """Return whether a snapshot contains a row of `earlier`, at its old rowid or, with `scan`, anywhere.
+    """Return whether a snapshot contains rows of `earlier`, at their old rowids or, with `scan`, anywhere.
     Raises sqlite3.Error.
     """
     with closing(_opened(database, stop)) as connection:
@@ -151,16 +152,34 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
         if table is None or len(table.columns) < earlier.columns:
             return False
         places = [rowid for rowid, _ in earlier.rows if rowid is not None] if table.rowid else []
-        there = (table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid) for rowid in places)
-        rows = chain(chain.from_iterable(there), table.read(earlier.columns) if scan and not table.keyed else ())
-        wanted = {content for _, content in earlier.rows}
-        opening = {content for _, content in earlier.rows[:OPENING]} if len(earlier.rows) == SAMPLED else set()
-        for _, values in rows:
-            content = _hash(values)
-            if content in wanted - opening or opening == {content}:
-                return True
-            opening.discard(content)
-        return False
+        there = [row for rowid in places for row in table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid)]
+        rows = chain(there, table.read(earlier.columns) if scan and not table.keyed else ())
+        return _has_rows_of(earlier, (values for _, values in rows), {rowid for rowid, _ in there})
+
+
+def _has_rows_of(earlier: Sample, rows: Iterable[Values], used_rowids: Collection[int | None]) -> bool:
+    """Return whether enough sampled rows are among `rows` to rule out chance.
+
+    One distinctive row is enough. Rows of short values, such as (game, ply, move), recur in unrelated databases. They
+    must include all sampled rows of one end of the table, or outnumber the missing rows whose rowids are in use.
+    """
+    contents = [content for _, content in earlier.rows]
+    ends = [set(contents[:OPENING]), set(contents[OPENING : 2 * OPENING])] if len(contents) == SAMPLED else []
+    replaced = {content for rowid, content in earlier.rows if rowid in used_rowids}
+    wanted, opening, found = set(contents), ends[0] if ends else set(), set[str]()
+    for values in rows:
+        if (content := _hash(values)) not in wanted:
+            continue
+        found.add(content)
+        if content not in opening and any(map(_is_distinctive, values)):
+            return True
+        if any(end <= found for end in ends) or len(found - opening) > len(replaced - found):
+            return True
+    return False
+
+
+def _is_distinctive(value: object) -> bool:
+    return len(value if isinstance(value, bytes) else str(value)) >= DISTINCTIVE_CHARACTERS
 
 
 def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:

@@ -273,3 +273,36 @@ def test_a_sample_fits_into_a_record_with_its_other_meta_fields(seed: int) -> No
     meta = [*map(list, others), ["rows", f"{sampled.text()}/{known}"]]
     assert as_meta(meta)
     assert sum(len(str(key)) + len(str(value)) for key, value in meta) <= META_BYTES_MAX
+
+
+def short_moves(path: Path, seed: int, games: range) -> Path:
+    """Add games whose rows are three small integers, so that a fifth of them recur in any other such database."""
+    random = Random(seed)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("CREATE TABLE IF NOT EXISTS moves (game, ply, move)")
+        rows = [(game, ply, random.randrange(5)) for game in games for ply in range(random.randint(7, 20))]
+        connection.executemany("INSERT INTO moves VALUES (?, ?, ?)", rows)
+    return path
+
+
+@pytest.mark.parametrize("games", [80, 500])
+def test_short_rows_that_recur_by_chance_do_not_hide_a_reset(tmp_path: Path, games: int) -> None:
+    earlier = sample(short_moves(tmp_path / "old.db", 0, range(400)))
+    recreated = (short_moves(tmp_path / f"{seed}.db", seed, range(games)) for seed in range(1, 21))
+    assert [path.name for path in recreated if continues(path, earlier)] == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "",
+        "DELETE FROM moves WHERE game < 399",
+        "DELETE FROM moves WHERE game < 399; VACUUM",
+        "UPDATE moves SET move = 9 WHERE game IN (0, 399) AND ply % 2",
+    ],
+)
+def test_a_database_of_short_rows_continues_after_ordinary_changes(tmp_path: Path, change: str) -> None:
+    earlier = sample(path := short_moves(tmp_path / "games.db", 0, range(400)))
+    with closing(sqlite3.connect(short_moves(path, 1, range(400, 800)))) as connection:
+        connection.executescript(change)
+    assert continues(path, earlier)
