@@ -73,7 +73,7 @@ class AntiEntropy:
         self._met_ms: dict[NodeId, int] = {}  # when a session began with different rows, until they first agree
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._complete_ms: dict[NodeId, int] = {}  # when a comparison last found no row that only the peer has
-        self._behind_ms: dict[NodeId, int] = {}  # when a later comparison found such a row, or too many differences
+        self._behind_ms: dict[NodeId, int] = {}  # when the peer has since seemed to have rows that we lack
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
         self._obsolete: set[int] = set()  # the fingerprints of received records that retention drops
 

@@ -1,8 +1,8 @@
 """Detects that a database was deleted and recreated, and keeps its earlier versions under separate names.
 
 Retention drops old versions because newer ones contain their rows, which is false after a reset. Each record therefore
-carries a row sample (`row_sample`), which a replacement machine can read too. An earlier version that shares no sampled
-row with the new one is kept as `NAME~<its time>`. The record also lists the versions already compared.
+carries a row sample (`row_sample`), which a replacement machine can read too. An earlier version whose sampled rows
+the new one lacks is kept as `NAME~<its time>`. The record also lists the versions already compared.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ResetDetector:
     def _discontinued(
         self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]
     ) -> list[Record]:
-        """Return the versions with no sampled row in the snapshot, skipping those already checked by a later
+        """Return the versions whose sampled rows the snapshot lacks, skipping those already checked by a later
         version.
         """
         left: list[Record] = []

@@ -26,7 +26,6 @@ BETWEEN = 6  # rows from the middle; the rest come from both ends, where rows ar
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
-DISTINCTIVE_CHARACTERS = 10  # a value of this length, such as a timestamp or an id, rarely recurs by chance
 _NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
 _ROWID_WORDS = ("rowid", "_rowid_", "oid")
 _TABLES = (
@@ -99,6 +98,9 @@ class _Table:
         with self.connection.blobopen(_bare(self.name), _bare(column), rowid, readonly=True) as blob:
             return blob.read(VALUE_BYTES_MAX)
 
+    def has_rowid(self, comparison: str, rowid: int) -> bool:
+        return bool(list(self.read(0, f"WHERE {self.rowid} {comparison} ? LIMIT 1", rowid)))
+
     def ends(self) -> tuple[int, int]:
         """Return the lowest and the highest rowid."""
         lowest, highest = (
@@ -152,34 +154,30 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
         if table is None or len(table.columns) < earlier.columns:
             return False
         places = [rowid for rowid, _ in earlier.rows if rowid is not None] if table.rowid else []
-        there = [row for rowid in places for row in table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid)]
-        rows = chain(there, table.read(earlier.columns) if scan and not table.keyed else ())
-        return _has_rows_of(earlier, (values for _, values in rows), {rowid for rowid, _ in there})
+        there = (table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid) for rowid in places)
+        rows = chain(chain.from_iterable(there), table.read(earlier.columns) if scan and not table.keyed else ())
+        has_shrunk = bool(places) and not table.has_rowid(">=", max(places))
+        reused = {rowid for rowid in places if has_shrunk and table.has_rowid("=", rowid)}
+        return _has_rows_of(earlier, (values for _, values in rows), reused)
 
 
-def _has_rows_of(earlier: Sample, rows: Iterable[Values], used_rowids: Collection[int | None]) -> bool:
-    """Return whether enough sampled rows are among `rows` to rule out chance.
+def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int | None]) -> bool:
+    """Return whether `rows` has all sampled rows of one end of the table, or more of them than were replaced.
 
-    One distinctive row is enough. Rows of short values, such as (game, ply, move), recur in unrelated databases. They
-    must include all sampled rows of one end of the table, or outnumber the missing rows whose rowids are in use.
+    Rows such as (game, ply, move) recur by chance in a recreated database. A missing row counts as replaced if its
+    rowid is in `reused`. That is empty unless the table has shrunk, so that updates in place are no reset.
     """
     contents = [content for _, content in earlier.rows]
     ends = [set(contents[:OPENING]), set(contents[OPENING : 2 * OPENING])] if len(contents) == SAMPLED else []
-    replaced = {content for rowid, content in earlier.rows if rowid in used_rowids}
+    replaced = {content for rowid, content in earlier.rows if rowid in reused}
     wanted, opening, found = set(contents), ends[0] if ends else set(), set[str]()
     for values in rows:
         if (content := _hash(values)) not in wanted:
             continue
         found.add(content)
-        if content not in opening and any(map(_is_distinctive, values)):
-            return True
         if any(end <= found for end in ends) or len(found - opening) > len(replaced - found):
             return True
     return False
-
-
-def _is_distinctive(value: object) -> bool:
-    return len(value if isinstance(value, bytes) else str(value)) >= DISTINCTIVE_CHARACTERS
 
 
 def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:

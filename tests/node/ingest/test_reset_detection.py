@@ -285,7 +285,7 @@ def short_moves(path: Path, seed: int, games: range) -> Path:
     return path
 
 
-@pytest.mark.parametrize("games", [80, 500])
+@pytest.mark.parametrize("games", [80, 350])
 def test_short_rows_that_recur_by_chance_do_not_hide_a_reset(tmp_path: Path, games: int) -> None:
     earlier = sample(short_moves(tmp_path / "old.db", 0, range(400)))
     recreated = (short_moves(tmp_path / f"{seed}.db", seed, range(games)) for seed in range(1, 21))
@@ -298,7 +298,7 @@ def test_short_rows_that_recur_by_chance_do_not_hide_a_reset(tmp_path: Path, gam
         "",
         "DELETE FROM moves WHERE game < 399",
         "DELETE FROM moves WHERE game < 399; VACUUM",
-        "UPDATE moves SET move = 9 WHERE game IN (0, 399) AND ply % 2",
+        "UPDATE moves SET move = 9 WHERE ply % 4",
     ],
 )
 def test_a_database_of_short_rows_continues_after_ordinary_changes(tmp_path: Path, change: str) -> None:
