@@ -146,7 +146,7 @@ def examine(root: str, path: str, checkpoint: str | None = None) -> State | Gone
             return InCheckpoint(checkpoint, os.stat(os.path.join(root, checkpoint)))
         found = _regular_target(root, path)
         if isinstance(found, Refused):
-            return found
+            return Gone() if _links_to_watched_folder(root, os.path.join(root, path)) else found
         target, status = found
         with untouched(status) as free:
             if not free:  # a snapshot is running, so it is a database
@@ -193,7 +193,7 @@ def _classified(
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):
-        if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`, whose target is scanned separately
+        if not _links_to_watched_folder(root, entry.path):
             yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
     elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
@@ -214,6 +214,11 @@ def _links_to_folder(entry: os.DirEntry[str]) -> bool:
         return entry.is_symlink() and entry.is_dir()
     except OSError:
         return False  # a symlink loop
+
+
+def _links_to_watched_folder(root: str, full: str) -> bool:
+    """Return whether a path is a symlink such as `latest`, whose target directory is scanned separately."""
+    return os.path.islink(full) and os.path.isdir(full) and _is_watched(root, os.path.realpath(full))
 
 
 def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Iterator[Entry]:

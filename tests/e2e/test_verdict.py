@@ -89,6 +89,14 @@ def test_a_file_that_the_manifest_knows_without_a_version_is_not_safe():
     assert (group["example"], group["why"]) == (PATH, UNRECORDED)
 
 
+def test_a_link_to_a_checkpoint_that_appears_in_a_watched_directory_is_not_unprotected():
+    with running(**QUIET) as fleet:
+        written(fleet, "a", "checkpoints/step-1/weights.bin", b"weights")
+        assert verdict(fleet, "a")["why"] == ""
+        (fleet.nodes["a"].root / "checkpoints/latest").symlink_to("step-1")
+        assert verdict(fleet, "a")["why"] == ""
+
+
 def test_files_that_change_without_a_new_version_are_still_matched():
     with running(**QUIET) as fleet:
         root = fleet.nodes["a"].root
