@@ -26,6 +26,7 @@ BETWEEN = 6  # rows from the middle; the rest come from both ends, where rows ar
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
+DISTINCTIVE_CHARACTERS = 10  # a value of this length, such as a timestamp or an id, rarely recurs by chance
 _NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
 _ROWID_WORDS = ("rowid", "_rowid_", "oid")
 _TABLES = (
@@ -162,7 +163,7 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
 
 
 def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int | None]) -> bool:
-    """Return whether `rows` has all sampled rows of one end of the table, or more of them than were replaced.
+    """Return whether `rows` has a distinctive sampled row, one whole end of the sample, or more than were replaced.
 
     Rows such as (game, ply, move) recur by chance in a recreated database. A missing row counts as replaced if its
     rowid is in `reused`. That is empty unless the table has shrunk, so that updates in place are no reset.
@@ -175,9 +176,15 @@ def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int
         if (content := _hash(values)) not in wanted:
             continue
         found.add(content)
+        if content not in opening and any(map(_is_distinctive, values)):
+            return True
         if any(end <= found for end in ends) or len(found - opening) > len(replaced - found):
             return True
     return False
+
+
+def _is_distinctive(value: object) -> bool:
+    return len(value if isinstance(value, bytes) else str(value)) >= DISTINCTIVE_CHARACTERS
 
 
 def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
