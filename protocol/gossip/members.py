@@ -295,13 +295,21 @@ class Membership:
         """
         if store in self._live_stores():
             return True
-        row = self.own if node == self.ctx.node else self._rows.get(node)
+        row = self._current_row(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
+
+    def maintains(self, node: NodeId, store: StoreId) -> bool:
+        """Whether `node` would retract a lost copy in `store` itself: it is up or briefly down, and has that store."""
+        row = self._current_row(node)
+        return self.is_around(node) and (row is None or row.store == store)
 
     def is_replaced(self, node: NodeId, store: StoreId) -> bool:
         """Whether `node` now has another store, and no live node has this one."""
-        row = self.own if node == self.ctx.node else self._rows.get(node)
+        row = self._current_row(node)
         return row is not None and row.store != store and store not in self._live_stores()
+
+    def _current_row(self, node: NodeId) -> Member | None:
+        return self.own if node == self.ctx.node else self._rows.get(node)
 
     def mark_audited(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
         """Note that `spore safe` is checking these nodes, so they may be destroyed without further notice."""

@@ -343,12 +343,8 @@ class ReplicationBacklog:
         """Return a digest's recorded copies, except an absent node's copy that a live node on its root retracted."""
         statements = self.ctx.catalog.statements(digest)
         denied = {h.store: h.seq for h in statements if not h.present and self.members.is_alive(h.node)}
-        return [h for h in statements if h.present and (h.seq > denied.get(h.store, 0) or self._is_maintained(h))]
-
-    def _is_maintained(self, holding: Holding) -> bool:
-        """Whether a holding's node would retract it itself: it is up or briefly down, and still has that store."""
-        row = self.members.own if holding.node == self.ctx.node else self.members.row(holding.node)
-        return self.members.is_around(holding.node) and (row is None or row.store == holding.store)
+        present = (h for h in statements if h.present)
+        return [h for h in present if h.seq > denied.get(h.store, 0) or self.members.maintains(h.node, h.store)]
 
     def _doubt(self, pending: PendingReplication, holding: Holding) -> None:
         """Note a holder that must acknowledge this record before it counts."""
@@ -395,7 +391,7 @@ class ReplicationBacklog:
 
         Returns False if a holder has died or left a root that has a live node: that node may have retracted the copy.
         """
-        if any(not self._is_maintained(h) and self.members.counts(h.node, h.store) for h in holdings):
+        if any(not self.members.maintains(h.node, h.store) and self.members.counts(h.node, h.store) for h in holdings):
             return False
         pending = PendingReplication(record, False, self.origin_store(record))
         for holding in holdings:

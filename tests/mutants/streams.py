@@ -109,8 +109,8 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "counts a missing copy whose holder has left the shared root",
-        _PENDING,
-        " and (row is None or row.store == holding.store)",
+        "protocol/gossip/members.py",
+        " and (row is None or row.store == store)",
         "",
         "-x tests/protocol/core/test_takeover.py",
     ),

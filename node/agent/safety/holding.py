@@ -21,7 +21,7 @@ PROBE_SECONDS = 3.0  # a store that takes longer to answer confirms nothing
 
 
 async def check_held(context: AgentContext, effect: CheckHeld) -> None:
-    """Tell the core which of the replicas that it asked about are intact; none if the store fails or hangs."""
+    """Report to the core which of the requested replicas are intact; none if the store fails or hangs."""
     held: tuple[Digest, ...] = ()
     with suppress(OSError, sqlite3.Error):
         if effect.stays and not await context.probe_store(PROBE_SECONDS):
