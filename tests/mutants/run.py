@@ -28,6 +28,7 @@ from conflicts import CONFLICT_MUTANTS
 from corruption import CORRUPTION_MUTANTS
 from data_loss import DATA_LOSS_MUTANTS
 from datapath import DATAPATH_MUTANTS
+from deletion import DELETION_MUTANTS
 from deltas import DELTA_MUTANTS
 from directories import DIRECTORY_MUTANTS
 from enrollment import ENROLLMENT_MUTANTS
@@ -44,8 +45,10 @@ from names import NAME_MUTANTS
 from object_stores import OBJECT_STORE_MUTANTS
 from ranges import RANGE_MUTANTS
 from resources import RESOURCE_MUTANTS
+from restores import RESTORE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from runs import RUN_MUTANTS
+from runtime import RUNTIME_MUTANTS
 from safety import SAFETY_MUTANTS
 from shared_roots import SHARED_ROOT_MUTANTS
 from shares import SHARE_MUTANTS
@@ -93,6 +96,9 @@ ALL = (
     *SHARE_MUTANTS,
     *SHARED_ROOT_MUTANTS,
     *SAFETY_MUTANTS,
+    *DELETION_MUTANTS,
+    *RESTORE_MUTANTS,
+    *RUNTIME_MUTANTS,
     *NAME_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]

@@ -122,6 +122,14 @@ def test_the_sweep_does_not_announce_a_missing_file(was_intact: bool) -> None:
     assert holders_after_check(alpha, was_intact) == []
 
 
+def test_the_sweep_replicates_a_version_while_the_check_of_its_file_has_no_result() -> None:
+    made = record(NAME, 5, origin="alpha")
+    alpha = ready().has(made, places=[private(5)])
+    out = sweep(alpha, made)
+    assert only(out, f.CheckHeld)
+    assert [peer for peer, _ in sent(out, m.Offer)] == ["beta", "gamma"]
+
+
 def test_the_sweep_reads_all_pages_and_then_waits_for_the_next_interval() -> None:
     alpha = ready()
     pages = [record(f"npz/{number}", number + 10) for number in range(2)]

@@ -1,5 +1,6 @@
 """Streams in one core: writing, inheriting, durability of the whole, and retirement."""
 
+import asyncio
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -7,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.api.handlers.watch import WatchHandler
+from node.api.waiting import wait_for_version
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -222,6 +224,16 @@ def test_pruning_keeps_a_snapshot_that_watch_reported_as_durable_in_a_bucket():
     buckets = SimpleNamespace(each=["bucket"], having=lambda record: ["bucket"])
     agent = SimpleNamespace(core=alpha.bench.core, external=SimpleNamespace(buckets=buckets))
     assert WatchHandler._is_durable(SimpleNamespace(agent=agent), indexes[1])
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 2, 3, 101, 102, 103]
+
+
+def test_pruning_keeps_a_snapshot_that_wait_reported_although_a_later_one_has_as_many_copies():
+    alpha, indexes = unsent_snapshots(3)
+    alpha.replicate(*alpha.view.whole(indexes[1]))
+    assert asyncio.run(wait_for_version(SimpleNamespace(core=alpha.bench.core), indexes[1], 0, 0, 0))["durable"]
+    alpha.bench.done(e.FleetChanged(replace(alpha.bench.fleet, routing=Routing(min_copies=3))))
+    alpha.replicate(*alpha.view.whole(indexes[2]))
     alpha.apply(alpha.writer.prune(newest(1)))
     assert alpha.contents() == [1, 2, 3, 101, 102, 103]
 
