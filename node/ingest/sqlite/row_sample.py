@@ -26,6 +26,7 @@ BETWEEN = 6  # rows from the middle; the rest come from both ends, where rows ar
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
+TAIL_PERCENT = 5  # deleting a few recent rows is routine, and a recreated table starts much shorter
 DISTINCTIVE_CHARACTERS = 10  # a value of this length, such as a timestamp or an id, rarely recurs by chance
 _NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
 _ROWID_WORDS = ("rowid", "_rowid_", "oid")
@@ -157,9 +158,14 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
         places = [rowid for rowid, _ in earlier.rows if rowid is not None] if table.rowid else []
         there = (table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid) for rowid in places)
         rows = chain(chain.from_iterable(there), table.read(earlier.columns) if scan and not table.keyed else ())
-        has_shrunk = bool(places) and not table.has_rowid(">=", max(places))
+        has_shrunk = bool(places) and not table.has_rowid(">=", _start_of_tail(places))
         reused = {rowid for rowid in places if has_shrunk and table.has_rowid("=", rowid)}
         return _has_rows_of(earlier, (values for _, values in rows), reused)
+
+
+def _start_of_tail(rowids: Collection[int]) -> int:
+    """Return the first of the last rowids, which a program may delete without the table counting as shrunk."""
+    return max(rowids) - max(OPENING, (max(rowids) - min(rowids)) * TAIL_PERCENT // 100)
 
 
 def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int | None]) -> bool:
@@ -170,6 +176,8 @@ def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int
     """
     contents = [content for _, content in earlier.rows]
     ends = [set(contents[:OPENING]), set(contents[OPENING : 2 * OPENING])] if len(contents) == SAMPLED else []
+    if ends and len(ends[-1]) < OPENING:
+        ends.pop()  # the last rows repeat each other, so fewer chance matches would cover them
     replaced = {content for rowid, content in earlier.rows if rowid in reused}
     wanted, opening, found = set(contents), ends[0] if ends else set(), set[str]()
     for values in rows:

@@ -306,3 +306,20 @@ def test_a_database_of_short_rows_continues_after_ordinary_changes(tmp_path: Pat
     with closing(sqlite3.connect(short_moves(path, 1, range(400, 800)))) as connection:
         connection.executescript(change)
     assert continues(path, earlier)
+
+
+@pytest.mark.parametrize("deleted", [1, 200])
+def test_deleting_the_last_rows_does_not_turn_updates_into_a_reset(tmp_path: Path, deleted: int) -> None:
+    earlier = sample(path := short_moves(tmp_path / "games.db", 0, range(400)))
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE moves SET move = 9 WHERE game < 280")
+        connection.execute("DELETE FROM moves WHERE rowid > (SELECT max(rowid) FROM moves) - ?", (deleted,))
+    assert continues(path, earlier)
+
+
+def test_a_row_that_the_old_table_repeated_at_its_end_does_not_hide_a_reset(tmp_path: Path) -> None:
+    old, new = short_moves(tmp_path / "old.db", 0, range(400)), short_moves(tmp_path / "new.db", 1, range(500, 700))
+    for path, count in ((old, 5), (new, 1)):
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.executemany("INSERT INTO moves VALUES (?, 0, 0)", [("idle",)] * count)
+    assert not continues(new, sample(old))
