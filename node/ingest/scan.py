@@ -192,9 +192,10 @@ def _classified(
             yield _named(path, folder_seen(root, path, matcher))
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
-    elif _links_to_folder(entry) and patterns.may_hold(path):
-        if not _links_to_watched_folder(root, entry.path):
-            yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
+    elif entry.is_symlink() and _links_to_watched_folder(root, entry.path):
+        return
+    elif entry.is_symlink() and os.path.isdir(entry.path) and patterns.may_hold(path):
+        yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
     elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
     elif (kind := patterns.kind_of(path)) is not None:
@@ -207,13 +208,6 @@ def _logged(root: str, path: str, base: str, patterns: KindPatterns) -> Iterator
     if kind is not None and log_identity(os.path.join(root, base)) is not None:
         with suppress(OSError):
             yield _named(base, FileSeen(base, kind, os.stat(os.path.join(root, base)), logged=True))
-
-
-def _links_to_folder(entry: os.DirEntry[str]) -> bool:
-    try:
-        return entry.is_symlink() and entry.is_dir()
-    except OSError:
-        return False  # a symlink loop
 
 
 def _links_to_watched_folder(root: str, full: str) -> bool:

@@ -54,6 +54,18 @@ def test_reserved_directories_are_never_scanned(root: Path, agent: Agent) -> Non
     asyncio.run(scenario())
 
 
+def test_the_scan_ignores_a_link_to_a_watched_directory_whose_name_matches_a_file_pattern(
+    root: Path, agent: Agent, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario() -> None:
+        (root / "models" / "last.pth").symlink_to("../training")
+        async with watching(root, agent) as watcher:
+            await quiet(watcher, root, agent)
+
+    asyncio.run(scenario())
+    assert "last.pth" not in caplog.text
+
+
 def test_links_out_of_the_root_are_refused_once_and_links_within_it_followed(
     root: Path, agent: Agent, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
