@@ -155,6 +155,11 @@ class Membership:
         if not (trouble and self.own.failed):
             self.state(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
 
+    @property
+    def is_store_failing(self) -> bool:
+        """Whether our store is missing, hangs or returns errors now. `own.failed` follows after a grace period."""
+        return bool(self._trouble_since_ms)
+
     def restatement(self) -> Batch | None:
         """Return a batch with this node's changed member row if it is due for advertising. Commit it, then gossip it.
 

@@ -179,6 +179,8 @@ class Inbound:
             return m.LEAVING
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
+        if self.members.is_store_failing:  # its files may be gone, and the sender may delete its own after HAVE
+            return f"the disk of {self.ctx.node} does not take writes"
         if self.policy.can_acknowledge(record) and not unproven:
             known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"

@@ -393,4 +393,12 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         "",
         "-x tests/protocol/core/test_streams.py",
     ),
+    Mutant(
+        DELETION,
+        "acknowledges a copy on a failing store",
+        "protocol/transfers/inbound.py",
+        "if self.members.is_store_failing:",
+        "if False:",
+        "-x tests/protocol/core/test_receiving.py",
+    ),
 )

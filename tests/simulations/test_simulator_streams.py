@@ -18,6 +18,7 @@ SEEDS = (
     779,  # a frozen clock delays a final flush past the planned restart
     958,  # a writer rejoins after months, and knows only its unsent snapshots
     1338,  # a single node is replaced, and only its bucket has the snapshot
+    2269,  # the only holder of a part has lost its root, and is offered the part again
 )
 
 

@@ -262,6 +262,14 @@ def test_held_data_is_answered_with_have_and_its_holding() -> None:
     ]
 
 
+def test_held_data_is_not_acknowledged_while_the_store_is_failing() -> None:
+    alpha, made = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)]), record(NAME, 5)
+    alpha.done(e.DiskChanged(False, False, 0, 0, trouble=True))
+    assert refusal(alpha.offer("beta", made)) == "the disk of alpha does not take writes"
+    alpha.done(e.DiskChanged(True, True, 100, 10))
+    assert refusal(alpha.offer("beta", made, transfer=8)) == m.HAVE
+
+
 def test_data_held_under_another_name_is_answered_once_this_record_is_committed() -> None:
     """The answer counts as a receipt, and data is kept only while one of our records references it."""
     alpha, other = ready(), record("npz/training/b.npz", 5)
