@@ -25,6 +25,7 @@ from simulations.workloads.sources import Database, Directory, Piece
 POLL_MS = 1_000  # between checks of the disks, of restarted agents, and of an idle writer's snapshot
 FIRST_MS = 3_000  # a node waits this long to hear of a stream before it writes
 COLLECT_MS = 15_000  # the agent waits an hour
+ALL_COLLECT_MS = 200_000  # this long after the faults, all nodes collect, because random choice may never pick one
 MOVES_MAX = 4  # per stream
 DELETION_CHANCE = 0.25  # per stream
 
@@ -119,7 +120,8 @@ class StreamWriters:
     def _collect(self) -> None:
         """Let one node retire what dead writers have left, as each agent does from time to time."""
         self.env.schedule.after(COLLECT_MS, self._collect)
-        for node in self.random.sample(ready := self._ready(), min(1, len(ready))):
+        ready, is_overdue = self._ready(), self.env.schedule.now_ms > self.options.busy_ms + ALL_COLLECT_MS
+        for node in ready if is_overdue else self.random.sample(ready, min(1, len(ready))):
             for stream in self._sources:
                 jobs = (job for job in self.jobs if (job.node, job.stream) == (node, stream) and self._is_running(job))
                 writing = next((job.writer.epoch for job in jobs if job.writer), "")
