@@ -144,7 +144,9 @@ class SnapshotRules:
                 whole = all((snapshot.position.epoch, digest) in listed for digest in snapshot.digests)
                 is_forgotten = any(len(self._destroyed(d)) >= oracle.needed(index) for d in snapshot.digests)
                 # A single node's new machine gets the records with `adopt` from the bucket, which is not simulated.
-                is_forgotten |= oracle.has_forgotten(node) and all(map(self._is_backed_up, snapshot.digests))
+                is_earlier = oracle.written_on(index) is not store or index.key not in oracle.committed_by(node)
+                is_unknown = oracle.has_forgotten(node) and is_earlier
+                is_forgotten |= is_unknown and all(map(self._is_backed_up, snapshot.digests))
                 if not (whole or is_forgotten or self._is_excused(snapshot, index)):
                     oracle.violation(f"{index.name} was durable and is kept, and {node} lacks some of its records")
             for path, file in store.files.items():
