@@ -93,6 +93,7 @@ class Oracle(retention.History):
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
+        self.unpublished: set[tuple[NodeId, Digest]] = set()  # a node could not write the file of this content
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
@@ -560,6 +561,7 @@ class Oracle(retention.History):
     def _unlearn(self, record: Record) -> None:
         """Forget a version that its node has lost and that no other node had received."""
         heard = any(record.key in known for known in self._committed.values())
+        heard = heard or 0 < self.needed(record) <= self.copies(record)  # its holders may have been replaced since
         if not heard and all(record.key not in disk.wal for disk in self.disks.values()):
             self.by_name[record.name].pop(record.key, None)
             self.conflict_copies = {

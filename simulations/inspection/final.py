@@ -260,11 +260,16 @@ class Verdict:
             self.oracle.violation(f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost")
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
-        """Whether a node may drop a replicated version: it stores no replicas, or newer checkpoints rotated it out."""
-        rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(self.oracle, record))
-        return (rotated or self.env.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
-            record
-        )
+        """Whether a node may drop a replicated version.
+
+        It may if it stores no replicas, if newer checkpoints rotated the version out, or if the content was only in
+        its WAL and writing the file failed.
+        """
+        oracle = self.oracle
+        rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(oracle, record))
+        unwritten = (node, record.digest) in oracle.unpublished and not oracle.ever_held(node, record.digest)
+        may_drop = rotated or unwritten or self.env.fleet.host(node).excluded
+        return may_drop and oracle.copies(record) >= oracle.needed(record)
 
     def _taken_away(self, node: NodeId, record: Record) -> bool:
         """Whether a user deleted or changed the file on this node, and its WAL no longer protects the version."""

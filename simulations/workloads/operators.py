@@ -163,15 +163,17 @@ class Operators:
         if is_composite(record.name) and node.core.adoption.has_content(record):
             node.handle(AdoptRecords(self._ask(node, "adopt_records", record, lambda answer: None), (record,)))
             return
+        was_held = record.digest in node.store.held_since
         source = node.spool(record.digest, record.size)
-        node.handle(
-            Adopt(self._ask(node, "adopt", record, partial(self._adopted, node, record, source)), record, source)
-        )
+        then = partial(self._adopted, node, record, source, was_held)
+        node.handle(Adopt(self._ask(node, "adopt", record, then), record, source))
 
-    def _adopted(self, node: SimNode, record: Record, source: Source, answer: Answer) -> None:
+    def _adopted(self, node: SimNode, record: Record, source: Source, was_held: bool, answer: Answer) -> None:
         """After `spore adopt`, delete the staged copy if it is unused. On success, check that a disk has the data."""
         if isinstance(source, PrivateCopy) and node.core.ctx.place(source.place.path) is None:
             node.blobstore.unlink((source.place,))
+            if not (was_held or node.store.holds(record.digest)):
+                node.store.held_since.pop(record.digest, None)  # a staged copy is not a replica
         if answer.error or answer.record is None:
             return
         if answer.record.digest != record.digest:

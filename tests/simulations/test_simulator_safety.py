@@ -131,3 +131,15 @@ def test_a_root_may_vanish_while_a_fetched_file_is_committed() -> None:
 
 def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image() -> None:
     assert run("safety", seed=745).passed
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1239, id="the origin cannot write its file"),
+        pytest.param(1266, id="the lost version had superseded one that safe covered"),
+        pytest.param(1325, id="adopt had staged a copy that it did not need"),
+    ],
+)
+def test_the_oracle_accepts_a_loss_after_faults_destroy_all_holders(seed: int) -> None:
+    assert not run("safety", seed=seed).violations
