@@ -165,7 +165,7 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
 
 def _start_of_tail(rowids: Collection[int]) -> int:
     """Return the first of the last rowids, which a program may delete without the table counting as shrunk."""
-    return max(rowids) - max(OPENING, (max(rowids) - min(rowids)) * TAIL_PERCENT // 100)
+    return max(rowids) - (max(rowids) - min(rowids)) * TAIL_PERCENT // 100
 
 
 def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int | None]) -> bool:
@@ -176,8 +176,8 @@ def _has_rows_of(earlier: Sample, rows: Iterable[Values], reused: Collection[int
     """
     contents = [content for _, content in earlier.rows]
     ends = [set(contents[:OPENING]), set(contents[OPENING : 2 * OPENING])] if len(contents) == SAMPLED else []
-    if ends and len(ends[-1]) < OPENING:
-        ends.pop()  # the last rows repeat each other, so fewer chance matches would cover them
+    if ends and len(ends[-1]) <= OPENING // 2:
+        ends.pop()  # the last rows mostly repeat each other, so one or two chance matches would cover them
     replaced = {content for rowid, content in earlier.rows if rowid in reused}
     wanted, opening, found = set(contents), ends[0] if ends else set(), set[str]()
     for values in rows:

@@ -323,3 +323,21 @@ def test_a_row_that_the_old_table_repeated_at_its_end_does_not_hide_a_reset(tmp_
         with closing(sqlite3.connect(path)) as connection, connection:
             connection.executemany("INSERT INTO moves VALUES (?, 0, 0)", [("idle",)] * count)
     assert not continues(new, sample(old))
+
+
+def integers(path: Path, values) -> Path:
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("CREATE TABLE numbers (value)")
+        connection.executemany("INSERT INTO numbers VALUES (?)", zip(values))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_continued"),
+    [
+        pytest.param(range(8), [0, 20, 21], False, id="a small table is recreated"),
+        pytest.param([*range(999), 998], [*range(900, 999), 998], True, id="the kept end has a duplicate"),
+    ],
+)
+def test_a_shorter_table_continues_only_with_enough_rows(tmp_path: Path, old, new, is_continued: bool) -> None:
+    assert continues(integers(tmp_path / "new.db", new), sample(integers(tmp_path / "old.db", old))) is is_continued
