@@ -74,7 +74,7 @@ class Adoption:
 
     def adopt_records(self, event: AdoptRecords) -> None:
         """Commit records of streams whose content the fleet or a bucket already has, and retirements."""
-        if refusal := self.acceptance.refuses():
+        if refusal := self._node_refusal():
             self.ctx.emit(Answer(event.request, refusal))
             return
         rows = Rows(tuple({record.key: record for record in event.records if self._is_new(record)}.values()))
@@ -131,6 +131,12 @@ class Adoption:
                 f"two machines called {record.origin} made different versions of {record.name} at the same moment; "
                 "`spore put` this file under another name",
             )
+        return self._node_refusal()
+
+    def _node_refusal(self) -> Reason:
+        """Return why this node adopts nothing now. A failing store may have lost files that the manifest lists."""
+        if self.members.is_store_failing:
+            return Reason(Code.STORE_UNAVAILABLE, "this node's storage is failing; repair it, or adopt on another node")
         return self.acceptance.refuses()
 
     def _conflict_copies(self, record: Record) -> list[Record]:

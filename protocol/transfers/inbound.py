@@ -180,7 +180,7 @@ class Inbound:
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
         if self.members.is_store_failing:  # its files may be gone, and the sender may delete its own after HAVE
-            return f"the disk of {self.ctx.node} does not take writes"
+            return self._disk_failure()
         if self.policy.can_acknowledge(record) and not unproven:
             known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"
@@ -189,8 +189,11 @@ class Inbound:
         if not self.members.own.accepting:
             return f"the disk of {self.ctx.node} is at its cap"
         if not self.recording:
-            return f"the disk of {self.ctx.node} does not take writes"
+            return self._disk_failure()
         return ""
+
+    def _disk_failure(self) -> str:
+        return f"the disk of {self.ctx.node} does not take writes"  # released peers recognize these words
 
     def _restate(self, peer: NodeId, have: list[Digest]) -> None:
         """Tell a peer that our store already has these digests, since its offer shows that it does not know."""
@@ -426,6 +429,9 @@ class Inbound:
     def _finish(self, incoming: Incoming) -> None:
         """End a transfer, with receipts for the committed artifacts and reasons for the others."""
         asked_by = {incoming.peer: incoming.transfer} if incoming.peer != self.ctx.node else incoming.offers
+        if self.members.is_store_failing:
+            incoming.failed += [(holding.digest, self._disk_failure()) for holding in incoming.holdings]
+            incoming.holdings.clear()
         if asked_by:
             told = {h.digest for h in incoming.holdings}
             failed = dict(incoming.failed)

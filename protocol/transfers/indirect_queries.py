@@ -68,7 +68,7 @@ class IndirectQueries:
                 self.ctx.send(to, query)
         elif query.answer:
             self._answered(query)
-        else:
+        elif not self.members.is_store_failing:
             records = [self.ctx.catalog.record(key) for key in query.keys]
             held = tuple(record.key for record in records if record is not None and self.ctx.states(record.digest))
             if held:

@@ -397,8 +397,8 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "acknowledges a copy on a failing store",
         "protocol/transfers/inbound.py",
-        "if self.members.is_store_failing:",
-        "if False:",
+        "if self.members.is_store_failing:  #",
+        "if False:  #",
         "-x tests/protocol/core/test_receiving.py",
     ),
 )

@@ -270,6 +270,32 @@ def test_held_data_is_not_acknowledged_while_the_store_is_failing() -> None:
     assert refusal(alpha.offer("beta", made, transfer=8)) == m.HAVE
 
 
+@pytest.mark.parametrize("trouble", [False, True])
+def test_a_forwarded_query_is_answered_only_while_the_store_works(trouble: bool) -> None:
+    alpha = ready().has(made := record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
+    alpha.done(e.DiskChanged(False, False, 100, 10, trouble=trouble))
+    out = alpha.done(e.Received("beta", m.IndirectQuery("gamma", "alpha", (made.key,), answer=False)))
+    assert len(sent(out, m.IndirectQuery)) == (0 if trouble else 1)
+
+
+def test_a_receipt_confirms_nothing_if_the_store_failed_during_the_commit() -> None:
+    alpha, made = ready(), record(NAME, 5)
+    alpha.told("beta", made)
+    alpha.arrives("beta", made)
+    alpha.handle(e.Published(1, ((made, place(PATH, 5)),), ()))
+    alpha.handle(e.DiskChanged(False, False, 0, 0, trouble=True))
+    ((_, receipt),) = sent(alpha.settle(), m.Receipt)
+    assert (receipt.holdings, receipt.failed) == ((), ((made.digest, "the disk of alpha does not take writes"),))
+
+
+def test_adopt_does_not_rely_on_a_copy_in_a_failing_store() -> None:
+    alpha = ready().has(made := record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
+    alpha.done(e.DiskChanged(False, False, 0, 0, trouble=True))
+    for event in (e.Adopt(1, made, f.Inline(b"content")), e.AdoptRecords(2, (made,))):
+        (answer,) = only(alpha.done(event), f.Answer)
+        assert "storage is failing" in answer.error
+
+
 def test_data_held_under_another_name_is_answered_once_this_record_is_committed() -> None:
     """The answer counts as a receipt, and data is kept only while one of our records references it."""
     alpha, other = ready(), record("npz/training/b.npz", 5)
