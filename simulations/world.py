@@ -202,4 +202,5 @@ class World:
     def _unconverged(self) -> list[str]:
         living = self.verdict.living()
         problems = self.verdict.unconverged() or self.inspection.membership(living)
+        problems = problems or (self.trainers.unconverged() if self.trainers else [])
         return problems or self.writers.unconverged(living) or self.jobs.unconverged(living)

@@ -108,16 +108,23 @@ class Trainers:
         return True
 
     def judge(self) -> None:
-        """Check that exactly the complete directories became artifacts, and that none is stored as a file."""
-        oracle, known = self.env.oracle, dict[Digest, None]()
+        """Check that only complete directories became artifacts, and that none is stored as a file."""
+        oracle = self.env.oracle
         for record in oracle.records.values():
-            known[record.digest] = None
             if is_folder(record.name) and record.state is State.LIVE and record.digest not in self.complete:
                 oracle.violation(f"an incomplete checkpoint was recorded as {called(record.name)}")
         for node in self.clients.nodes.values():
             for path, file in node.store.below(FOLDERS).items():
                 if is_folder_path(path) != (file.digest in self.complete):
                     oracle.violation(f"{node.name} stores a directory artifact as a file, or the reverse: {path}")
-                waits = not node.up or node.store.shared  # a shared-root peer may have claimed it
-                if is_folder_path(path) and file.digest not in known and not waits:
-                    oracle.violation(f"{node.name} has not ingested {path}")
+
+    def unconverged(self) -> list[str]:
+        """Describe the complete directories that are no artifacts yet. A refused one waits for the next scan."""
+        known = {record.digest for record in self.env.oracle.records.values()}
+        return [
+            f"{node.name} has not ingested {path}"
+            for node in self.clients.nodes.values()
+            if node.up and not node.store.shared  # a shared-root peer may have claimed it
+            for path, file in node.store.below(FOLDERS).items()
+            if is_folder_path(path) and file.digest not in known
+        ]
