@@ -93,7 +93,8 @@ class Oracle(retention.History):
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
-        self.unpublished: set[tuple[NodeId, Digest]] = set()  # a node could not write the file of this content
+        self.unpublished: set[tuple[StoreId, RecordKey]] = set()  # writing this version's file failed
+        self._received: set[RecordKey] = set()  # committed by a node other than the origin, at any time
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._checked: tuple[NodeId, Rows, int] | None = None  # the sender, rows and time of the last checked message
@@ -160,6 +161,8 @@ class Oracle(retention.History):
         self.on_commit(node, batch)
         for record in batch.rows.records:
             self._know(record)
+            if node != record.origin:
+                self._received.add(record.key)
             if record.key not in self._committed[node]:
                 self._committed[node][record.key] = None
                 first_ms = self.first_ms.setdefault(record.key, self.schedule.now_ms)
@@ -561,7 +564,8 @@ class Oracle(retention.History):
     def _unlearn(self, record: Record) -> None:
         """Forget a version that its node has lost and that no other node had received."""
         heard = any(record.key in known for known in self._committed.values())
-        heard = heard or 0 < self.needed(record) <= self.copies(record)  # its holders may have been replaced since
+        # The holders of a durable version may have been replaced since.
+        heard = heard or (record.key in self._received and self.copies(record) >= self.needed(record))
         if not heard and all(record.key not in disk.wal for disk in self.disks.values()):
             self.by_name[record.name].pop(record.key, None)
             self.conflict_copies = {

@@ -456,7 +456,7 @@ class SimNode:
         self.crash_point("crash_in_publish")
         done, failed = self.blobstore.sync(work, self.env.schedule.now_ms)
         self.crash_point("crash_in_publish")
-        self.env.oracle.unpublished.update((self.name, record.digest) for record, _ in failed)
+        self.env.oracle.unpublished.update((self.store.store, record.key) for record, _ in failed)
         self.handle(Published(op, tuple(done), tuple(failed), tuple(work.moved)))
 
     def _unlink(self, effect: f.Unlink) -> None:

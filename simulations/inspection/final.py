@@ -267,7 +267,8 @@ class Verdict:
         """
         oracle = self.oracle
         rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(oracle, record))
-        unwritten = (node, record.digest) in oracle.unpublished and not oracle.ever_held(node, record.digest)
+        has_failed = (oracle.stores[node].store, record.key) in oracle.unpublished
+        unwritten = has_failed and not oracle.ever_held(node, record.digest)
         may_drop = rotated or unwritten or self.env.fleet.host(node).excluded
         return may_drop and oracle.copies(record) >= oracle.needed(record)
 
