@@ -17,6 +17,8 @@ from tests.support.paths import ROOT
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup; children do not inherit a handler
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # The clouds' libraries query metadata addresses by default. No test and no process that a test starts may do that.
 os.environ.update(
