@@ -229,11 +229,14 @@ def test_pruning_keeps_a_snapshot_that_watch_reported_as_durable_in_a_bucket():
 
 
 def test_pruning_keeps_a_snapshot_that_wait_reported_although_a_later_one_has_as_many_copies():
-    alpha, indexes = unsent_snapshots(3)
-    alpha.replicate(*alpha.view.whole(indexes[1]))
-    assert asyncio.run(wait_for_version(SimpleNamespace(core=alpha.bench.core), indexes[1], 0, 0, 0))["durable"]
+    alpha, _ = unsent_snapshots(1)
+    part, index = alpha.add(2), alpha.commit(102, 2)
+    alpha.replicate(part, index)
+    assert asyncio.run(wait_for_version(SimpleNamespace(core=alpha.bench.core), index, 0, 0, 0))["durable"]
     alpha.bench.done(e.FleetChanged(replace(alpha.bench.fleet, routing=Routing(min_copies=3))))
-    alpha.replicate(*alpha.view.whole(indexes[2]))
+    part, later = alpha.add(3), alpha.commit(103, 3)
+    alpha.replicate(part, later)
+    assert alpha.view.remote_copies(later) == 2
     alpha.apply(alpha.writer.prune(newest(1)))
     assert alpha.contents() == [1, 2, 3, 101, 102, 103]
 
