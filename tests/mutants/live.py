@@ -113,4 +113,20 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "self.delete(event.request, current, STREAMED_MARK)",
         "-x tests/e2e/test_live_streams.py -k outlives",
     ),
+    Mutant(
+        LIVE,
+        "misses the pages that a commit appends right after VACUUM",
+        "node/ingest/sqlite/source.py",
+        "range(transaction.old_pages, self.size // self.page_bytes)",
+        "()",
+        f"{SOURCE} -k shrinks_and_grows_again",
+    ),
+    Mutant(
+        LIVE,
+        "counts the frames of a restarted WAL as those of the old one",
+        "node/ingest/sqlite/wal.py",
+        "if frames_max is not None and self._header() != header:",
+        "if False:",
+        f"{SOURCE} -k restarts_just_before",
+    ),
 )

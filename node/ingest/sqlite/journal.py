@@ -25,6 +25,7 @@ _UNCOUNTED = 0xFFFFFFFF  # as the number of records: they go on to the end of th
 class Transaction:
     """The pages that a transaction may have changed, counted from 0, and the change counter before it."""
 
+    old_pages: int  # the size of the file before it; the journal lists no page beyond that
     pages: list[int] = field(default_factory=list)
     counter: int | None = None  # None until the transaction has begun to commit
 
@@ -47,7 +48,7 @@ def read_journal(fd: int) -> Transaction | None:
     magic, _, _, old_pages, sector, page_bytes = _HEADER.unpack(first)
     if magic != MAGIC or page_bytes not in PAGE_SIZES or not _HEADER.size <= sector <= 1 << 16:
         return None
-    found, offset, records = Transaction(), 0, 0
+    found, offset, records = Transaction(old_pages), 0, 0
     while len(raw := os.pread(fd, _HEADER.size, offset)) == _HEADER.size and raw.startswith(MAGIC):
         count, offset = _HEADER.unpack(raw)[1], offset + sector
         count = max(0, size - offset) // (page_bytes + 8) if count == _UNCOUNTED else count

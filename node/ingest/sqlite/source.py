@@ -194,7 +194,7 @@ class DatabaseSource:
         """Note the pages of the journal that is being committed or was just deleted. Return whether it is new."""
         if self._journal >= 0 and not is_at(self._journal, f"{self.path}-journal"):
             if not self.gap and (ended := journal.read_journal(self._journal)) is not None:
-                self.changed.update(ended.pages)
+                self._note_pages(ended)
                 self._deleted += 1
             elif not self.gap:
                 self._missed = self._uncounted = True
@@ -213,10 +213,15 @@ class DatabaseSource:
         if _counter_in(header) == (self._known + 1) & WORD:
             committing = journal.read_journal(self._journal)
             if committing is not None and committing.counter == self._known:
-                self.changed.update(committing.pages)
+                self._note_pages(committing)
                 self._known, self._read_nonce = _counter_in(header), nonce
                 self._unread.discard(nonce)
         return opened
+
+    def _note_pages(self, transaction: journal.Transaction) -> None:
+        """Mark a transaction's pages as changed, and those that it may have appended after an unmeasured truncation."""
+        self.changed.update(transaction.pages)
+        self.changed.update(range(transaction.old_pages, self.size // self.page_bytes))
 
     def _without_wal(self, header: bytes) -> bool:
         """Decide whether the journals explain all writes to the database file. Return whether it can be read now."""

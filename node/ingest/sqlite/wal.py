@@ -262,6 +262,8 @@ class WalFollower:
             raw = os.pread(self.fd, count * header.frame_bytes, header.offset(valid))
             if len(raw) < header.frame_bytes or (frames_max is None and raw[8:16] != header.salts):
                 break
+            if frames_max is not None and self._header() != header:
+                break  # the log was restarted, so these unchecked frames may belong to the next generation
             heads = (valid_frames(raw, header, previous) if frames_max is None else _heads(raw, header)).tolist()
             for head in heads:
                 uncommitted.append(max(0, head[0] - 1))

@@ -370,3 +370,35 @@ def test_a_whole_copy_without_locks_has_the_bytes_of_one_with_locks(bench: Bench
     copy_unlocked(bench.path, bench.folder / "temp", bench.folder / "unlocked", stop=lambda: False)
     snapshot_database(bench.path, bench.folder / "locked")
     assert (bench.folder / "unlocked").read_bytes() == (bench.folder / "locked").read_bytes()
+
+
+def test_a_file_that_shrinks_and_grows_again_between_two_stable_polls_is_reread(bench: Bench) -> None:
+    bench.start("DELETE", 200)
+    bench.run("DELETE FROM games WHERE id > 20")
+
+    def vacuum_and_refill(block: int) -> None:
+        bench.copy.on_block = lambda block: None
+        Path(f"{bench.path}-journal").touch()  # so that the source has the journal of VACUUM open
+        assert bench.copy.source.poll()
+        bench.run(f"VACUUM; BEGIN EXCLUSIVE; {fill(100)}")
+        assert not bench.copy.source.poll()
+        bench.run("COMMIT")
+
+    bench.copy.on_block = vacuum_and_refill
+    bench.check()
+
+
+def test_a_wal_that_restarts_just_before_its_frames_are_read_hides_no_commit(bench: Bench, monkeypatch) -> None:
+    bench.start("WAL")
+    bench.run("PRAGMA wal_checkpoint(TRUNCATE)")
+    bench.check()
+    bench.run(TOUCH.format(1))
+    wal = bench.copy.source.wal
+
+    def restart_first(frames_max: int | None) -> int:
+        monkeypatch.undo()
+        bench.run(f"PRAGMA wal_checkpoint(TRUNCATE); {TOUCH.format(40)}")
+        return wal._scan(frames_max)
+
+    monkeypatch.setattr(wal, "_scan", restart_first)
+    bench.check()
