@@ -82,7 +82,8 @@ def test_self_play(tmp_path: Path) -> None:
             play(fleet.nodes["gpu1"].root / "games/self.db", 600)
             fleet.spore("gpu1", "safe", "--deadline", str(GENEROUS_SECONDS))
             assert games_in(fleet, "game/gpu1/games/self.db") == total
-        assert selected(fleet, "b", "SELECT name FROM records WHERE name LIKE 'spore-index/game/gpu1/%'")
+        indexes = "SELECT name FROM records WHERE name LIKE 'spore-index/game/gpu1/%'"
+        fleet.until(lambda: selected(fleet, "b", indexes), "b lists a snapshot of the guest's database")
         assert "gpu1" not in holders(fleet, "a", "model/models/best.pth")
         fleet.until(lambda: fleet.ask("gpu1", "status")["members"]["down"] == 1, "the guest hears that c is down")
         assert [(peer["node"], peer["state"]) for peer in fleet.ask("b", "peers")][-1] == ("gpu1", "alive")
