@@ -129,4 +129,28 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         f"{SOURCE} -k restarts_just_before",
     ),
+    Mutant(
+        LIVE,
+        "trusts the change counter after a hot journal",
+        "node/ingest/sqlite/source.py",
+        "self._uncounted = True  # after the rollback",
+        "pass  #",
+        f"{SOURCE} -k crash_undoes",
+    ),
+    Mutant(
+        LIVE,
+        "trusts the change counter although it missed a journal",
+        "node/ingest/sqlite/source.py",
+        "not self._missed and (all_read or self._deleted >= commits)",
+        "(all_read or (not self._missed and self._deleted >= commits))",
+        f"{SOURCE} -k crash_undoes",
+    ),
+    Mutant(
+        LIVE,
+        "lets a new journal make up for a missed one",
+        "node/ingest/sqlite/source.py",
+        "self._missed |= opened > 0 and",
+        "self._missed |= False and",
+        f"{SOURCE} -k created_during",
+    ),
 )

@@ -58,13 +58,14 @@ def read_journal(fd: int) -> Transaction | None:
             record = os.pread(fd, page_bytes + 8, offset)
             if len(record) < page_bytes + 8:
                 return None
-            _note(found, int.from_bytes(record[:4]), record[4:-4], old_pages)
+            _note(found, int.from_bytes(record[:4]), record[4:-4])
             offset += len(record)
         offset += -offset % sector
     return found if os.pread(fd, _HEADER.size, 0) == first else None
 
 
-def _note(found: Transaction, number: int, original: bytes, old_pages: int) -> None:
+def _note(found: Transaction, number: int, original: bytes) -> None:
+    old_pages = found.old_pages
     if number == 1:
         found.counter = int.from_bytes(original[CHANGE_COUNTER])
     found.pages += (page - 1 for page in (number, *_leaves(original, old_pages)) if 0 < page <= old_pages)

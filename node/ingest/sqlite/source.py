@@ -107,9 +107,12 @@ class DatabaseSource:
         # The logs are read between two checks for writes. A write in between counts for this poll and for the next.
         written = self._was_written() | self._overlapped
         news = self._follow_wal()
-        self._count_logs(news.opened + self._follow_journal(header, locked))
+        opened = news.opened + self._follow_journal(header, locked)
+        self._count_logs(opened)
         latest, file_bytes = os.pread(self._fd, HEADER_BYTES, 0), os.fstat(self._fd).st_size
         self._overlapped = self._was_written()
+        # A log that was created and opened during this poll must not make up for an earlier one that was missed.
+        self._missed |= opened > 0 and (self._unopened or 0) + self._created > 0
         written |= self._overlapped
         self._written |= written
         self._had_wal |= news.ended
@@ -143,11 +146,12 @@ class DatabaseSource:
         """Return whether a write to the database file since the last call cannot be ruled out."""
         written, created = self._activity.since() if self._activity else (False, 0)
         self._created += created
+        now_ns = time.time_ns()  # before the stat, which a pause of this thread would otherwise age
         status = os.fstat(self._fd)
         stat = (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         written |= stat != self._stat or not self._settled
         self._stat = stat
-        self._aged = abs(time.time_ns() - status.st_ctime_ns) > TICK_NS
+        self._aged = not now_ns - TICK_NS <= status.st_ctime_ns <= time.time_ns() + TICK_NS
         self._settled = self._aged or self._activity is not None
         return written
 
@@ -226,13 +230,14 @@ class DatabaseSource:
     def _without_wal(self, header: bytes) -> bool:
         """Decide whether the journals explain all writes to the database file. Return whether it can be read now."""
         if self._journal >= 0 and journal.is_active(self._journal) and not locks.is_exclusive(self._fd, locks.RESERVED):
+            self._uncounted = True  # after the rollback, another commit reuses the change counter
             return False  # a crash has left half a transaction in the file
         if locks.is_exclusive(self._fd, locks.SHARED) or os.pread(self._fd, HEADER_BYTES, 0) != header:
             return False
         counter = _counter_in(header)
         commits = (counter - self._counter) & WORD
         all_read = counter == self._known and not (self._uncounted or self._unread)
-        explained = commits > 0 and (all_read or (not self._missed and self._deleted >= commits))
+        explained = commits > 0 and not self._missed and (all_read or self._deleted >= commits)
         if (self._written or commits) and (self._had_wal or not explained):
             self.gap = True
         self._deleted, self._had_wal = 0, False

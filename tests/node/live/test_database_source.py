@@ -21,6 +21,7 @@ from hypothesis import Phase, given, seed, settings
 from hypothesis import strategies as st
 
 from node.ingest.pages import Outcome
+from node.ingest.sqlite import locks
 from node.ingest.sqlite.snapshot import snapshot_database
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import copy_unlocked
@@ -402,3 +403,55 @@ def test_a_wal_that_restarts_just_before_its_frames_are_read_hides_no_commit(ben
 
     monkeypatch.setattr(wal, "_scan", restart_first)
     bench.check()
+
+
+@pytest.mark.parametrize(("mode", "is_seen"), [("DELETE", False), ("DELETE", True), ("TRUNCATE", True)])
+def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench, monkeypatch, mode, is_seen) -> None:
+    """Both commits write the same change counter. `is_seen`: the source is polled while the journal is hot."""
+    bench.start("DELETE", 500)
+    bench.restart()
+    source, log, kept = bench.copy.source, Path(f"{bench.path}-journal"), bench.folder / "journal"
+
+    def crash_in_a_commit(block: int) -> None:
+        bench.copy.on_block = lambda block: None
+        bench.run(f"BEGIN; {TOUCH.format(500)}")
+        assert source.poll()
+        if mode == "TRUNCATE":  # such a writer creates no journals
+            since = source._activity.since
+            monkeypatch.setattr(source._activity, "since", lambda: (since()[0], 0))
+        os.link(log, kept)
+        bench.run("COMMIT")
+        bench.writer.crash()
+        kept.rename(log)  # as if the writer had died just before it deleted the journal
+        with monkeypatch.context() as patch:
+            patch.setattr(locks, "is_exclusive", lambda *_: True)
+            assert not source.poll()
+        assert not (is_seen and source.poll())
+        bench.run(f"PRAGMA journal_mode={mode}; {TOUCH.format(1)}")
+        if mode == "TRUNCATE":
+            monkeypatch.setattr("node.ingest.sqlite.source.is_at", lambda *_: True)
+            os.truncate(f"/proc/self/fd/{source._journal}", 0)
+
+    bench.copy.on_block = crash_in_a_commit
+    bench.check()
+
+
+def test_a_journal_that_is_created_during_a_poll_does_not_hide_a_missed_one(bench: Bench, monkeypatch) -> None:
+    bench.start("DELETE", 500)
+    bench.restart()
+    source = bench.copy.source
+
+    def begin_first(*arguments) -> bool:
+        monkeypatch.undo()
+        bench.run(f"BEGIN; {PLAY}", 1)
+        return source._follow_journal(*arguments)
+
+    with source.watched():
+        assert source.poll()
+        source.gap = False
+        bench.run(f"BEGIN; {PLAY}")
+        assert source.poll()
+        bench.run(f"ROLLBACK; {TOUCH.format(1)}")
+        monkeypatch.setattr(source, "_follow_journal", begin_first)
+        assert source.poll()
+        assert source.gap
