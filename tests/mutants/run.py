@@ -114,12 +114,14 @@ COPIED = (
     "pyproject.toml",
     "distributed_hosts.yaml",
 )
-SECONDS_MAX = 600  # a mutant that hangs counts as caught
+SECONDS_MAX = 600  # a mutant that hangs counts as caught; CPU time for the simulator, which never waits
 WORKERS = min(4, os.cpu_count() or 1)
 SEEDS_MAX = 60  # per scenario: a mutant that one seed in eight catches is then missed once in 300 runs
 FAILING_SEEDS_MIN = 2
 SEEDS = f"""
-import sys, protocol, simulations
+import signal, sys, protocol, simulations
+signal.signal(signal.SIGPROF, lambda *_: sys.exit("timed out after {SECONDS_MAX} s of CPU time"))
+signal.setitimer(signal.ITIMER_PROF, {SECONDS_MAX}, 1)
 assert protocol.__file__.startswith(sys.argv[2]), f"imported the original instead of the copy: {{protocol.__file__}}"
 noticed = []
 for seed in range(1, {SEEDS_MAX} + 1):
@@ -157,9 +159,10 @@ def caught_by(line: str, tree: Path, noticed: int = FAILING_SEEDS_MIN) -> str:
     """Run the command and return a one-line summary of the first failure, or "" if everything passed."""
     environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"}
     for command in commands(line, tree, noticed):
+        timeout = None if SEEDS in command else SECONDS_MAX
         try:
             done = subprocess.run(
-                command, cwd=tree, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX, check=False
+                command, cwd=tree, env=environment, capture_output=True, text=True, timeout=timeout, check=False
             )
         except subprocess.TimeoutExpired:
             return f"timed out after {SECONDS_MAX} s"
