@@ -56,4 +56,12 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         E2E + "files_of_their_own",
     ),
+    Mutant(
+        LOSING,
+        "accepts the remainder of a checkpoint that is being deleted",
+        "node/ingest/checkpoints/frameworks.py",
+        "    _check_rotation(checkpoint)\n",
+        "",
+        "-x tests/node/ingest/test_checkpoint_rotation.py",
+    ),
 )
