@@ -10,10 +10,13 @@ The writer therefore never waits for the agent, and its checkpoints work as if t
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+
+import psutil
 
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
@@ -48,7 +51,8 @@ class DatabaseSource:
         self._activity: Activity | None = None
         self._unopened: int | None = None  # logs that were created and not opened; None until the first poll
         self._counter = self._known = 0  # the change counter at the last stable poll, and with the journals since
-        self._deleted = 0  # journals since then that were read after their deletion
+        self._committers: set[int] = set()  # the processes that wrote those journals
+        self._deleted = 0  # journals of consecutive transactions since then that were read after their deletion
         self._written = False  # since then
         self._missed = False  # a log, since then
         self._had_wal = False
@@ -103,16 +107,14 @@ class DatabaseSource:
     def poll(self) -> bool:
         self.intact, generation = False, self.wal.generation
         same_file = self._open()
-        header, locked = os.pread(self._fd, HEADER_BYTES, 0), locks.is_exclusive(self._fd, locks.SHARED)
+        header, (lock, process) = os.pread(self._fd, HEADER_BYTES, 0), locks.holder(self._fd, locks.SHARED)
+        locked = lock == fcntl.F_WRLCK
         # The logs are read between two checks for writes. A write in between counts for this poll and for the next.
         written = self._was_written() | self._overlapped
         news = self._follow_wal()
-        opened = news.opened + self._follow_journal(header, locked)
-        self._count_logs(opened)
+        self._count_logs(news.opened + self._follow_journal(header, locked, process))
         latest, file_bytes = os.pread(self._fd, HEADER_BYTES, 0), os.fstat(self._fd).st_size
         self._overlapped = self._was_written()
-        # A log that was created and opened during this poll must not make up for an earlier one that was missed.
-        self._missed |= opened > 0 and (self._unopened or 0) + self._created > 0
         written |= self._overlapped
         self._written |= written
         self._had_wal |= news.ended
@@ -127,6 +129,7 @@ class DatabaseSource:
             self._written = False
             self._missed = self._uncounted = self._activity is None
             self._unread.clear()
+            self._committers.clear()
             self.changed.update(self.wal.pages() if self.gap else ())
         return stable
 
@@ -194,12 +197,12 @@ class DatabaseSource:
 
     # --- rollback journals ---
 
-    def _follow_journal(self, header: bytes, locked: bool) -> bool:
+    def _follow_journal(self, header: bytes, locked: bool, process: int) -> bool:
         """Note the pages of the journal that is being committed or was just deleted. Return whether it is new."""
         if self._journal >= 0 and not is_at(self._journal, f"{self.path}-journal"):
             if not self.gap and (ended := journal.read_journal(self._journal)) is not None:
                 self._note_pages(ended)
-                self._deleted += 1
+                self._deleted += ended.counter == (self._counter + self._deleted) & WORD
             elif not self.gap:
                 self._missed = self._uncounted = True
             os.close(self._journal)
@@ -214,12 +217,13 @@ class DatabaseSource:
         if locked and nonce not in (0, self._read_nonce):
             self._unread.add(nonce)
         # SQLite completes the journal before it writes the new change counter.
-        if _counter_in(header) == (self._known + 1) & WORD:
+        if locked and _counter_in(header) == (self._known + 1) & WORD:
             committing = journal.read_journal(self._journal)
             if committing is not None and committing.counter == self._known:
                 self._note_pages(committing)
                 self._known, self._read_nonce = _counter_in(header), nonce
                 self._unread.discard(nonce)
+                self._committers.add(process)
         return opened
 
     def _note_pages(self, transaction: journal.Transaction) -> None:
@@ -230,14 +234,18 @@ class DatabaseSource:
     def _without_wal(self, header: bytes) -> bool:
         """Decide whether the journals explain all writes to the database file. Return whether it can be read now."""
         if self._journal >= 0 and journal.is_active(self._journal) and not locks.is_exclusive(self._fd, locks.RESERVED):
-            self._uncounted = True  # after the rollback, another commit reuses the change counter
+            self._uncounted = True  # also if the writer's process is not visible
             return False  # a crash has left half a transaction in the file
         if locks.is_exclusive(self._fd, locks.SHARED) or os.pread(self._fd, HEADER_BYTES, 0) != header:
             return False
         counter = _counter_in(header)
         commits = (counter - self._counter) & WORD
         all_read = counter == self._known and not (self._uncounted or self._unread)
-        explained = commits > 0 and not self._missed and (all_read or self._deleted >= commits)
+        # Recovery undoes the commit of a writer that died in it, and the next commit reuses its change counter.
+        all_read &= all(process <= 0 or psutil.pid_exists(process) for process in self._committers)
+        # A deleted journal may have been rolled back, and the one that exists now may have been used for a commit.
+        all_deleted = self._deleted == commits and self._journal < 0
+        explained = commits > 0 and not self._missed and (all_read or all_deleted)
         if (self._written or commits) and (self._had_wal or not explained):
             self.gap = True
         self._deleted, self._had_wal = 0, False

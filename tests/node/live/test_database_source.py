@@ -5,6 +5,7 @@ The numbered reports are at github.com/benbjohnson/litestream/issues.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import sqlite3
@@ -405,9 +406,9 @@ def test_a_wal_that_restarts_just_before_its_frames_are_read_hides_no_commit(ben
     bench.check()
 
 
-@pytest.mark.parametrize(("mode", "is_seen"), [("DELETE", False), ("DELETE", True), ("TRUNCATE", True)])
-def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench, monkeypatch, mode, is_seen) -> None:
-    """Both commits write the same change counter. `is_seen`: the source is polled while the journal is hot."""
+@pytest.mark.parametrize("evidence", ["missed journal", "hot journal", "dead process"])
+def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench, monkeypatch, evidence: str) -> None:
+    """Both commits write the same change counter."""
     bench.start("DELETE", 500)
     bench.restart()
     source, log, kept = bench.copy.source, Path(f"{bench.path}-journal"), bench.folder / "journal"
@@ -416,23 +417,41 @@ def test_a_commit_that_a_crash_undoes_does_not_explain_the_next_one(bench: Bench
         bench.copy.on_block = lambda block: None
         bench.run(f"BEGIN; {TOUCH.format(500)}")
         assert source.poll()
-        if mode == "TRUNCATE":  # such a writer creates no journals
-            since = source._activity.since
-            monkeypatch.setattr(source._activity, "since", lambda: (since()[0], 0))
+        with bench.path.open("rb") as file:
+            process = locks.holder(file.fileno(), locks.RESERVED)[1] if evidence == "dead process" else 0
         os.link(log, kept)
         bench.run("COMMIT")
         bench.writer.crash()
         kept.rename(log)  # as if the writer had died just before it deleted the journal
         with monkeypatch.context() as patch:
-            patch.setattr(locks, "is_exclusive", lambda *_: True)
+            patch.setattr(locks, "holder", lambda *_: (fcntl.F_WRLCK, process))
             assert not source.poll()
-        assert not (is_seen and source.poll())
-        bench.run(f"PRAGMA journal_mode={mode}; {TOUCH.format(1)}")
-        if mode == "TRUNCATE":
-            monkeypatch.setattr("node.ingest.sqlite.source.is_at", lambda *_: True)
-            os.truncate(f"/proc/self/fd/{source._journal}", 0)
+        assert not (evidence == "hot journal" and source.poll())
+        bench.run(f"PRAGMA journal_mode={'DELETE' if evidence == 'missed journal' else 'TRUNCATE'}; {TOUCH.format(1)}")
 
     bench.copy.on_block = crash_in_a_commit
+    bench.check()
+
+
+@pytest.mark.parametrize("mode", ["TRUNCATE", "PERSIST"])
+@pytest.mark.parametrize("commit_first", [False, True])
+def test_a_rolled_back_journal_does_not_explain_a_commit(bench: Bench, mode: str, commit_first: bool) -> None:
+    bench.start(mode if commit_first else "DELETE", 500)
+    bench.restart()
+    spill = f"PRAGMA cache_size=5; BEGIN; {fill(100)}"
+
+    def roll_back(block: int) -> None:
+        bench.copy.on_block = lambda block: None
+        if commit_first:
+            bench.run(f"{TOUCH.format(1)}; {spill}")
+            bench.writer.crash()
+            bench.run("dump")
+        else:
+            bench.run(spill)
+            assert not bench.copy.source.poll()
+            bench.run(f"ROLLBACK; PRAGMA journal_mode={mode}; {TOUCH.format(1)}")
+
+    bench.copy.on_block = roll_back
     bench.check()
 
 
