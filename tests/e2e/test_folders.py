@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,21 @@ def test_replicas_stay_intact_when_the_trainer_dies_while_deleting_the_checkpoin
         assert fleet.spore("a", "safe").returncode == 0  # `safe` scans first
         assert durable(fleet, "a", NAME)["digest"] == whole
         assert read_folder(fleet.nodes["b"].root / STEP) == FILES
+
+
+def test_a_checkpoint_that_is_first_seen_during_its_deletion_is_not_published() -> None:
+    with running() as fleet:
+        fleet.kill("a")
+        folder = write_folder(fleet.nodes["a"].root / STEP, FILES)
+        time.sleep(0.03)  # a tick of the file system's clock
+        write_folder(fleet.nodes["a"].root / f"{STEP}0", FILES | {"trainer_state.json": b'{"global_step": 5000}'})
+        (folder / "optimizer.pt").unlink()
+        started(fleet, "a")
+        durable(fleet, "a", f"{NAME}0")
+        assert f"{STEP}: is incomplete: files were just removed" in fleet.spore("a", "flush", check=False).stderr
+        shutil.rmtree(folder)
+        assert fleet.spore("a", "safe").returncode == 0
+        assert not fleet.where("a", NAME)
 
 
 @pytest.mark.parametrize("killed", ["a", "b"])

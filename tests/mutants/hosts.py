@@ -59,9 +59,9 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "accepts the remainder of a checkpoint that is being deleted",
-        "node/ingest/checkpoints/frameworks.py",
-        "    _check_rotation(checkpoint)\n",
-        "",
-        "-x tests/node/ingest/test_checkpoint_rotation.py",
+        "node/ingest/checkpoints/ingest.py",
+        "is_being_deleted(folder, tree)",
+        "False",
+        "-x tests/e2e/test_folders.py -k first_seen",
     ),
 )

@@ -28,7 +28,6 @@ from node.ingest.checkpoints.formats import (
     read_shards,
     read_whole,
 )
-from node.ingest.checkpoints.rotation import is_being_deleted
 from protocol.errors import Code, SporeError
 from storage.archive.tree import Tree
 from storage.portable.shares import PARTIAL
@@ -183,15 +182,6 @@ def _check_marks(checkpoint: Checkpoint) -> None:
     if checkpoint.has_sibling(unfinished):  # nemo/lightning/pytorch/callbacks/model_checkpoint.py
         raise IncompleteError(f"{unfinished} is still beside it")
     _check_last(checkpoint)
-    _check_rotation(checkpoint)
-
-
-def _check_rotation(checkpoint: Checkpoint) -> None:
-    """Check that the trainer is not deleting the checkpoint. If files remain after a pause, a user has stripped it."""
-    since_ns = max(checkpoint.tree.mtime_ns, time.time_ns() - PAUSE_SECONDS * 10**9)
-    empty = (entry.path for entry in checkpoint.tree.listing.entries if entry.type == "folder")
-    if is_being_deleted(checkpoint.path, (*checkpoint.folders, *empty), since_ns):
-        raise IncompleteError("files were just removed from it")
 
 
 def _check_formats(checkpoint: Checkpoint) -> None:

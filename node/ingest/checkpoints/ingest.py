@@ -34,6 +34,7 @@ from node.ingest.checkpoints.contents import (
 )
 from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
 from node.ingest.checkpoints.matcher import CheckpointMatcher
+from node.ingest.checkpoints.rotation import is_being_deleted
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
 from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far, stays_open
@@ -364,6 +365,8 @@ class CheckpointIngestor:
         if framework is not None:
             checkpoint = Checkpoint(folder, tree)
             lacks, marked = lacks or framework.lacks(checkpoint), framework.has_ended(checkpoint)
+            is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
+            lacks = "files were just removed from it" if is_rotated else lacks
         others = [version for version in versions if version.origin != self._ingestor.node]
         if lacks and not (writing or log) and (intact := _damaged_copy_of(tree, others)) is not None:
             return Inspection(tree, folders, lacks=lacks, rest_of=intact)

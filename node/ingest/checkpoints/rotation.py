@@ -2,54 +2,57 @@
 
 Trainers delete an old checkpoint file by file once they have saved a later one (transformers/trainer.py,
 _save_checkpoint). The remaining files can look like a checkpoint that was saved without its optimizer state.
+
+A user who removes one file leaves the same timestamps. The result may therefore delay ingestion, but must not decide
+whether a run can resume from a checkpoint.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from storage.archive.tree import Tree
+
+DELETION_SECONDS = 300  # files that remain this long after the last deletion are meant to stay
 _NUMBER = re.compile(r"\d+")
 
 
-def is_being_deleted(checkpoint: Path, folders: Iterable[str], since_ns: int) -> bool:
-    """Return whether the checkpoint lost a file after `since_ns`, and after a later checkpoint was saved.
-
-    `folders` and their parents are its subdirectories. Creating, linking or renaming a file sets its ctime with its
-    directory's mtime. Only a deletion therefore leaves a directory newer than all of its entries.
-    """
-    saves_ns: list[int] | None = None
-    for folder in {Path(), *(each for path in map(Path, folders) for each in (path, *path.parents))}:
-        with suppress(OSError):  # the caller notices a directory that changes after it was listed
-            changed_ns = (checkpoint / folder).stat().st_mtime_ns
-            if changed_ns <= since_ns:
-                continue
-            entries = [status.st_ctime_ns for _, status in _entries(checkpoint / folder)]
-            written_ns = max(entries) if entries else (checkpoint / folder).parent.stat().st_mtime_ns
-            if written_ns < changed_ns:
-                saves_ns = list(_later_saves_ns(checkpoint)) if saves_ns is None else saves_ns
-                if any(written_ns < saved_ns <= changed_ns for saved_ns in saves_ns):
-                    return True
-    return False
+def is_being_deleted(checkpoint: Path, tree: Tree) -> bool:
+    """Return whether a directory of the checkpoint changed recently, after a later save, but gained no file."""
+    entries = tree.listing.entries
+    innermost = {entry.path if entry.type == "folder" else entry.path.rpartition("/")[0] for entry in entries}
+    folders = {each for path in map(Path, innermost) for each in (path, *path.parents)}
+    # A copy sets mtimes explicitly, which makes them differ from the ctimes.
+    changes = (each.st_mtime_ns for each in _stats(checkpoint, folders) if each.st_mtime_ns == each.st_ctime_ns)
+    changed_ns = max(changes, default=0)
+    if changed_ns <= tree.mtime_ns or abs(time.time_ns() - changed_ns) > DELETION_SECONDS * 10**9:
+        return False
+    # A file that was moved in has a new ctime. So has one that the agent has pinned with a hard link.
+    files = _stats(checkpoint, (entry.path for entry in entries if entry.type != "folder"))
+    added_ns = max((each.st_ctime_ns if each.st_nlink == 1 else each.st_mtime_ns for each in files), default=0)
+    saves = _stats(checkpoint.parent, _successors(checkpoint))
+    return added_ns < changed_ns and any(added_ns < each.st_mtime_ns <= changed_ns for each in saves)
 
 
-def _later_saves_ns(checkpoint: Path) -> Iterator[int]:
-    """Yield the mtimes of the checkpoint's siblings that have the same name with higher numbers."""
+def _successors(checkpoint: Path) -> Iterator[str]:
+    """Yield the checkpoint's siblings that have the same name with higher numbers."""
     words, numbers = _split(checkpoint.name)
-    for name, status in _entries(checkpoint.parent):
+    for name in os.listdir(checkpoint.parent):
         other_words, other_numbers = _split(name)
         if other_words == words and other_numbers > numbers:
-            yield status.st_mtime_ns
+            yield name
 
 
 def _split(name: str) -> tuple[list[str], list[int]]:
     return _NUMBER.split(name), [int(number) for number in _NUMBER.findall(name)]
 
 
-def _entries(folder: Path) -> Iterator[tuple[str, os.stat_result]]:
-    for name in os.listdir(folder):
+def _stats(folder: Path, paths: Iterable[str | Path]) -> Iterator[os.stat_result]:
+    for path in paths:
         with suppress(FileNotFoundError):
-            yield name, (folder / name).lstat()
+            yield (folder / path).lstat()
