@@ -149,7 +149,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         LIVE,
         "trusts the change counter of a dead writer",
         "node/ingest/sqlite/source.py",
-        "psutil.pid_exists(process)",
+        "not any(map(locks.has_exited, self._committers))",
         "True",
         f"{SOURCE} -k crash_undoes",
     ),

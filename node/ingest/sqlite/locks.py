@@ -27,6 +27,16 @@ def holder(fd: int, lock: tuple[int, int]) -> tuple[int, int]:
     return kind, process
 
 
+def has_exited(process: int) -> bool:
+    """Return whether a process from `holder` was visible, and has since exited and been reaped."""
+    try:
+        if process > 0:
+            os.kill(process, 0)
+    except OSError as error:  # PermissionError for another user's process
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
 def is_exclusive(fd: int, lock: tuple[int, int]) -> bool:
     return holder(fd, lock)[0] == fcntl.F_WRLCK
 

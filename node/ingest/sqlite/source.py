@@ -16,8 +16,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-import psutil
-
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.activity import Activity
@@ -242,7 +240,7 @@ class DatabaseSource:
         commits = (counter - self._counter) & WORD
         all_read = counter == self._known and not (self._uncounted or self._unread)
         # Recovery undoes the commit of a writer that died in it, and the next commit reuses its change counter.
-        all_read &= all(process <= 0 or psutil.pid_exists(process) for process in self._committers)
+        all_read &= not any(map(locks.has_exited, self._committers))
         # A deleted journal may have been rolled back, and the one that exists now may have been used for a commit.
         all_deleted = self._deleted == commits and self._journal < 0
         explained = commits > 0 and not self._missed and (all_read or all_deleted)
