@@ -73,3 +73,9 @@ def test_an_old_file_that_is_moved_in_causes_no_delay(tmp_path, folder):
     save_beside(folder)
     (tmp_path / "scores.txt").rename(folder / "scores.txt")
     assert not is_being_deleted(folder)
+
+
+def test_a_directory_whose_time_was_set_by_a_copy_causes_no_delay(folder):
+    save_beside(folder)
+    os.utime(folder, (time.time() + 60,) * 2)
+    assert not is_being_deleted(folder)
