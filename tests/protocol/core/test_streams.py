@@ -211,6 +211,7 @@ def test_pruning_keeps_the_last_snapshots_that_were_durable_although_nobody_aske
 def test_pruning_keeps_the_newest_snapshot_for_each_number_of_copies():
     alpha, indexes = unsent_snapshots(6)
     alpha.replicate(*alpha.view.whole(indexes[1]))
+    assert alpha.view.remote_copies(indexes[1]) == 2
     alpha.bench.told("gamma", *(holding(node, 2, seq=1 << 62, present=False) for node in ("gamma", "delta")))
     for each in (*alpha.view.whole(indexes[2]), *alpha.view.whole(indexes[3]), indexes[4]):
         alpha.bench.receipt("delta", each)
@@ -283,9 +284,11 @@ def test_a_failed_download_is_repeated_unless_its_part_was_retired(is_retired):
 
 
 def test_pruning_keeps_a_snapshot_with_a_copy_if_a_later_one_has_lost_all_its_copies():
-    alpha, indexes = unsent_snapshots(3)
-    for index in indexes[1:]:
-        alpha.replicate(*alpha.view.whole(index))
+    alpha, _ = unsent_snapshots(1)
+    for step in (2, 3):
+        part, index = alpha.add(step), alpha.commit(100 + step, step)
+        alpha.replicate(part, index)
+        assert alpha.view.remote_copies(index) == 2
     lost = (("gamma", 2), ("gamma", 3), ("delta", 3))
     alpha.bench.told("gamma", *(holding(node, number, seq=1 << 62, present=False) for node, number in lost))
     alpha.apply(alpha.writer.prune(newest(1)))
