@@ -18,7 +18,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from node.workflows.get.download import fetch
-from tests.support.agents import GENEROUS_SECONDS, lines, running, started
+from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.random_writer import MODES, WrittenDatabase
 
 KILLS, SEED = int(os.environ.get("LIVE_KILLS", "1000")), int(os.environ.get("LIVE_SEED", "1"))
@@ -55,6 +55,10 @@ class Database(WrittenDatabase):
             self.commit_in(replica)
 
 
+def has_traceback(fleet: LocalFleet) -> bool:
+    return any(b"Traceback" in node.log.read_bytes() for node in fleet.nodes.values())
+
+
 def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: int = 1) -> Counter[str]:
     chance, done = Random(seed), Counter[str]()
     with running(copy_max="512 KiB") as fleet, ExitStack() as stack:
@@ -75,6 +79,7 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
             for each in databases if victim == "a" else [database]:
                 each.check(holder)
             database.restart_writer() if victim == "writer" else started(fleet, victim)
+            assert not has_traceback(fleet), f"after kill {number}, of {victim}"
         for database in databases:
             database.kill_writer()
             last = database.commit_in(fleet.nodes["a"].root / database.relative)  # this also recovers it
@@ -82,7 +87,7 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
             database.acknowledged = last
             database.check("b")
             done["largest"] = max(done["largest"], (fleet.folder / "restored.db").stat().st_size)
-        assert not [line for node in fleet.nodes for line in lines(fleet, node) if "Traceback" in line]
+        assert not has_traceback(fleet)
     assert done["acknowledged"] > kills / 2
     return done
 

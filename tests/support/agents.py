@@ -20,6 +20,7 @@ from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.ipc.client import Client
 
 GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
+TRACEBACK_LINES_MAX = 100
 PROBLEM_LINES_MAX = 15  # per agent, in the report of a failed test
 CLUSTERS: list[LocalFleet] = []  # running now; conftest.py reports the logs of those that fixtures own
 HOSTS: Mapping[str, Mapping[str, Any]] = {
@@ -68,11 +69,14 @@ def running(
 
 
 def logged_problems(fleet: LocalFleet) -> str:
-    """Return each agent's last warnings, errors and traceback lines, because its log is deleted with the cluster."""
+    """Return each agent's first traceback and last warnings and errors, because its log is deleted with the cluster."""
     found = ["The agents' last warnings and errors:"]
     for name, node in fleet.nodes.items():
         problems = [line for line in lines(fleet, name) if "Z INFO " not in line] if node.log.exists() else []
-        found += [f"{name}: {line}" for line in problems[-PROBLEM_LINES_MAX:]]
+        shown = set(range(len(problems))[-PROBLEM_LINES_MAX:])
+        if (first := next((at for at, line in enumerate(problems) if "Traceback" in line), None)) is not None:
+            shown.update(range(first - 3, first + TRACEBACK_LINES_MAX))
+        found += [f"{name}: {line}" for at, line in enumerate(problems) if at in shown]
     return "\n".join(found)
 
 
