@@ -44,7 +44,8 @@ def arriving(view: StreamView, stream: str, whole: Record | None) -> list[Record
     if stream.startswith(f"{WATCH_KIND}/"):
         return []
     epochs, found = view.epochs(stream), []
-    index = next(iter(view.snapshots(stream)), None)
+    # The manifest's thread may commit the first index of another epoch between these two reads.
+    index = next((each for each in view.snapshots(stream) if position_of(each.name).epoch in epochs), None)
     if index is not None and marks.is_paged(index) and marks.LARGE_MARK in index.meta:
         known = epochs[position_of(index.name).epoch].records
         found = [*filter(None, map(known.get, needs_of(index) or ())), index]

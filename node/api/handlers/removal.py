@@ -80,7 +80,9 @@ class RemovalHandler:
         others = [each for each in agent.core.streams.snapshots(name) if each != index]
         is_version = marks.is_paged(index) or is_shared(index) or is_directory(index)
         may_go = is_version and any(map(agent.core.streams.whole, others))
-        epoch = agent.core.streams.epochs(name)[position.epoch]
+        epoch = agent.core.streams.epochs(name).get(position.epoch)
+        if epoch is None or not epoch.indexes:
+            raise ApiError(f"this snapshot of {name} has just been deleted", code=Code.NOT_FOUND)
         if is_shared(index):
             self._check_stream(name)
         events = [retire_save(name, epoch.name)] if is_shared(index) else delete_snapshot(name, epoch, position.number)
