@@ -111,7 +111,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "protocol/replication/acceptance.py",
         "self.delete(event.request, current, SPACE_MARK, STREAMED_MARK)",
         "self.delete(event.request, current, STREAMED_MARK)",
-        "-x tests/e2e/test_live_streams.py -k outlives",
+        "-x tests/protocol/core/test_deletion.py -k supersedes",
     ),
     Mutant(
         LIVE,

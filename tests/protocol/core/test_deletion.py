@@ -44,6 +44,13 @@ def test_only_the_gate_emits_unlink() -> None:
     assert emitting == ["deletion.py"]
 
 
+def test_an_original_stays_when_a_stream_supersedes_its_version() -> None:
+    alpha, _ = replicated()
+    out = alpha.done(e.Remove(1, NAME, superseded=True)) + alpha.tick()
+    assert alpha.core.ctx.current(NAME).state.name == "DELETED"
+    assert unlinked(out) == []
+
+
 def test_a_deleted_original_goes_to_the_trash_with_a_warning() -> None:
     alpha, made = replicated()
     out = alpha.done(e.Remove(1, NAME)) + alpha.tick()
