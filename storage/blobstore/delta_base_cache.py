@@ -67,10 +67,12 @@ class DeltaBaseCache:
             return accepted
         with self._lock:
             before = self._newest.pop(place.path, None)
-            gone = [self._replaced.pop(place.path, None)]
             if save := self._opened(accepted, place, before):
                 self._newest[place.path] = save
-            if save and before and before.place.digest != place.digest:
+            # The same content may be ingested again while its transfers still need the base.
+            is_repeat = save and before and before.place.digest == place.digest
+            gone = [] if is_repeat else [self._replaced.pop(place.path, None)]
+            if save and before and not is_repeat:
                 before.until_seconds = self.clock() + UNUSED_SECONDS
                 self._replaced[place.path] = before
             else:

@@ -135,6 +135,14 @@ def test_the_private_copy_is_cached_once_a_file_was_overwritten_in_place(trainer
     assert (trainer.spent(), trainer.spent(UNUSED_SECONDS)) == (2, 1)
 
 
+@pytest.mark.parametrize("rename", [True, False])
+def test_ingesting_the_same_content_again_keeps_its_base(trainer: Trainer, rename: bool) -> None:
+    digests = [trainer.save(content, rename) for content in SAVES]
+    spent = trainer.spent()
+    trainer.save(SAVES[-1], rename)
+    assert (trainer.spent(), trainer.has(digests[-2])) == (spent, SAVES[-2])
+
+
 def test_no_copy_is_made_beyond_copy_max(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path, copy_max_bytes=MIB)
     with closing(trainer.bench.blobstore), pytest.MonkeyPatch.context() as patched:
