@@ -276,7 +276,8 @@ class _Connection:
         try:
             blob = self._server.blobstore.open_blob(digest) or self._relayed_blob(digest)
             if blob is None and coming:
-                blob = self._server.blobstore.open_partial(digest)
+                # The download may be published between the two lookups.
+                blob = self._server.blobstore.open_partial(digest) or self._server.blobstore.open_blob(digest)
         except (StoreError, OSError) as error:
             return self._refuse(500, sentence_of(error), keep=keep)
         if blob is None:

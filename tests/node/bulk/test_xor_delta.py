@@ -188,6 +188,25 @@ def test_a_downloader_serves_deltas_while_it_fetches(world: World, pair: Pair) -
     assert last.heard.wrong == []
 
 
+def test_a_downloader_that_publishes_during_a_request_still_serves_deltas(
+    world: World, pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    middle, last = pair[0], world.node("c")
+    both_hold(pair)
+    holds_older(last, OLD)
+    record, open_partial = pair[1].blobs.hold(NEW, "model/best.pth"), middle.blobs.open_partial
+
+    def publish_first(digest):
+        assert middle.blobs.bench.publish(record, None).failed == ()
+        return open_partial(digest)
+
+    assert pull(middle, "b", record) == pull(last, "b", record, ChunkRange(0, 1)) == ""
+    monkeypatch.setattr(middle.blobs, "open_partial", publish_first)
+    assert pull(last, "a", record) == ""
+    assert last.blobs.arrived_bytes(record) == NEW
+    assert 0 < middle.throttle.sent_bytes < SMALL
+
+
 def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
     """The files that a trainer writes before the weights differ in size each time."""
     origin, last = pair[1].blobs.bench, world.node("c")
