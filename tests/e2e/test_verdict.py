@@ -148,6 +148,25 @@ def test_a_replica_that_was_truncated_on_disk_is_not_mistaken_for_an_unfinished_
         refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
+@pytest.mark.parametrize(
+    ("name", "more_bytes", "age_seconds"), [("notes.txt", 0, 0), ("optimizer.bin", 0, 3600), ("optimizer.bin", 1, 0)]
+)
+def test_an_old_file_that_was_moved_into_an_incomplete_replica_is_not_safe(name, more_bytes, age_seconds):
+    with running(**QUIET) as fleet:
+        checkpoint = write_checkpoint(fleet.nodes["a"].root, "Accelerate").relative_to(fleet.nodes["a"].root)
+        assert verdict(fleet, "a")["safe"]
+        replica = fleet.nodes["b"].root / checkpoint
+        with stopped(fleet, "b"):
+            before = (replica / "optimizer.bin").stat()
+            os.truncate(replica / "model.safetensors", 20)
+            os.utime(replica / "model.safetensors", ns=(before.st_mtime_ns,) * 2)
+        fleet.until(lambda: verdict(fleet, "b")["safe"], "b is safe", GENEROUS_SECONDS)
+        (old := fleet.folder / name).write_bytes(os.urandom(before.st_size + more_bytes))
+        os.utime(old, ns=(before.st_mtime_ns - age_seconds * 10**9,) * 2)
+        old.rename(replica / name)
+        refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
+
+
 @pytest.mark.root
 @pytest.mark.parametrize("path", [PATH, "games/live.db"])
 def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_is_space(tmp_path, path):

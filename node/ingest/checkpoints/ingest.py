@@ -367,8 +367,7 @@ class CheckpointIngestor:
             lacks, marked = lacks or framework.lacks(checkpoint), framework.has_ended(checkpoint)
             is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
             lacks = "files were just removed from it" if is_rotated else lacks
-        others = [version for version in versions if version.origin != self._ingestor.node]
-        if lacks and not (writing or log) and (intact := _damaged_copy_of(tree, others)) is not None:
+        if lacks and not (writing or log) and (intact := self._damaged_copy_of(tree, versions)) is not None:
             return Inspection(tree, folders, lacks=lacks, rest_of=intact)
         inspection = Inspection(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
         if framework is not None and framework.still_running:
@@ -385,6 +384,12 @@ class CheckpointIngestor:
         """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
         return next((digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree)), None)
+
+    def _damaged_copy_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
+        """Return the digest of the version of which an incomplete directory is a damaged replica, or None."""
+        trees = self._ingestor.blobstore.trees
+        others = (each for each in versions if each.state is State.LIVE and each.origin != self._ingestor.node)
+        return next((each.digest for each in others if trees.is_replica_of(each.digest, modified_ns(each), tree)), None)
 
     def _groups_others(self, path: str, names: set[str]) -> bool:
         watcher = self._ingestor.watcher
@@ -527,12 +532,3 @@ def _read(folder: Path) -> tuple[Tree, str]:
         return tree, ""
     names = {path.partition("/")[0] for path in (*tree.left_out, *(entry.path for entry in tree.listing.entries))}
     return tree, broken_link(tree, is_checkpoint=framework_of(folder.name, names) is not None)
-
-
-def _damaged_copy_of(tree: Tree, versions: Sequence[Record]) -> Digest | None:
-    """Return the digest of the version of which an incomplete directory is a damaged replica, or None.
-
-    A replica has its original's mtime. If the two still match, no program wrote to it, so it contains no new data.
-    """
-    same_time = (each for each in versions if each.state is State.LIVE and modified_ns(each) == tree.mtime_ns)
-    return next((each.digest for each in same_time), None)
