@@ -164,7 +164,9 @@ def test_an_old_file_that_was_moved_into_an_incomplete_replica_is_not_safe(name,
         (old := fleet.folder / name).write_bytes(os.urandom(before.st_size + more_bytes))
         os.utime(old, ns=(before.st_mtime_ns - age_seconds * 10**9,) * 2)
         old.rename(replica / name)
-        refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
+        for _ in range(2):  # the first refusal may come while the original is not yet known to be durable
+            durable(fleet, "b", f"checkpoint/{checkpoint}")
+            refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
 @pytest.mark.root
