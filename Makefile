@@ -109,7 +109,7 @@ lint-deploy: $(SYSTEM) ## check the playbooks with ansible-lint's strictest prof
 bundle: $(RUNTIME) ## build dist/spore-bundle.tar.gz, which installs spore on machines without internet access
 	@$(BIN)/python deploy/bundle.py $(BUNDLE)
 
-fleet-test: $(SYSTEM) ## test the Ansible rollout on containers with systemd and sshd (root)
+fleet-test: $(SYSTEM) ## test the Ansible rollout in namespaces with systemd and sshd (root)
 	$(BIN)/python -m tests.fleet full
 
 fleet-test-short: $(SYSTEM) ## the CI form of fleet-test: install three nodes, upgrade them under load, roll back a bad release

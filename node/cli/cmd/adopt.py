@@ -30,7 +30,7 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     """Recover missing artifacts from a dead node's disk or a backup.
 
     LEFT is the data directory of a stopped node, or a backup that agents wrote: a directory, or an s3://, gs:// or
-    az:// URL. The disk may be mounted anywhere, also read-only. Artifacts that live nodes store, and deleted or
+    az:// URL. The disk may be mounted anywhere, also read-only. Artifacts with enough live copies, and deleted or
     superseded versions, are skipped. Exits 1 if an artifact could not be read or imported.
     """
     from node.workflows.adopt import adopt_from

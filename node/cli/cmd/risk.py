@@ -16,7 +16,7 @@ from node.render.text import amount, counted, in_bytes, plain, print_json, print
 
 @command("spore risk --cluster", wide=True)
 @click.option("--cluster", is_flag=True, help="Show the lost and under-replicated artifacts of the whole cluster.")
-@click.option("--unprotected", is_flag=True, help="Show only the files in the root that spore does not protect.")
+@click.option("--unprotected", is_flag=True, help="Show only the files that spore does not protect.")
 def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> None:
     """Show what would be lost if this node died now, and why."""
     if cluster and unprotected:

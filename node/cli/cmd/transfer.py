@@ -35,7 +35,7 @@ from node.cli.options import SECONDS, command
 def transfer(directory: Path, as_json: bool, **options: Any) -> None:
     """Copy many files to or from a bucket.
 
-    One side is an s3://, gs:// or az:// URL, and the other is a directory or a file. Files that already exist at the
+    One side is an s3://, gs:// or az:// URL, and the other is a directory or a file. Files that are identical at the
     destination are skipped, and nothing is deleted. Running the command again resumes an interrupted transfer.
     """
     from node.cli.views.transfer import print_report
