@@ -1,0 +1,124 @@
+"""Reads the training step from a checkpoint's path, and groups paths into series.
+
+Within a series, a higher step means more progress. Steps of different series cannot be compared, because one may
+count epochs and another batches. Thinning in a root uses `replication.series.series_of` instead, whose results every
+release must agree on.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+_MASK = "#"  # replaces a value that varies within a series
+
+_NUMBER = r"([0-9]{1,15})(k(?![a-z]))?(?![0-9])"  # `500` or `10k`; a longer number is an id
+_WORD = r"(?<![a-z])"
+_STEP_WORDS = r"(?:global_?)?step|iter|iteration|it|ba|batch|update"
+# Counters, finest first: Lightning's `epoch=3-step=1200.ckpt` and Composer's `ep3-ba1200.pt` are at step 1200.
+_COUNTERS = (
+    re.compile(rf"{_WORD}(?:{_STEP_WORDS})s?[-_=]?{_NUMBER}"),
+    re.compile(rf"(?<![a-z0-9]){_NUMBER}[-_]?(?:steps|iters)(?![a-z])"),  # Stable-Baselines3: `rl_model_500_steps.zip`
+    re.compile(rf"{_WORD}(?:epoch|ep)s?[-_=]?{_NUMBER}"),
+    re.compile(rf"{_WORD}(?:checkpoint|ckpt)s?[-_=]?{_NUMBER}"),
+)
+# A number that is no part of a word such as `resnet50`, `fp16` or `7b`.
+_BARE_NUMBER = re.compile(rf"(?:(?<![a-z0-9])|{_WORD}(?:model|weights|snapshot|save|net|e)){_NUMBER}(?![a-z])")
+# Words before a number that identifies a part of a save, a setting or an independent run.
+_IDENTIFIER = re.compile(
+    rf"{_WORD}(?:rank|shard|part|process|proc|worker|layer|expert|of|size|seed|fold|split|stage|phase|round|task|trial"
+    r"|lr|wd|bs|decay|dropout|temp|alpha|beta|gamma|ema|(?:rng|random)_states?)[-_=]?$"
+)
+_RUN_NUMBER = re.compile(rf"{_WORD}(?:run|exp|experiment|version|job|attempt)[-_=]?$")
+_SHARD_COUNT = re.compile(r"-of-[0-9]")
+
+_DATE = re.compile(
+    r"(?<![0-9])20[0-9]{2}([-_.]?)(?:0[1-9]|1[0-2])\1(?:0[1-9]|[12][0-9]|3[01])"
+    r"(?:[-_t ]?[0-9]{2}(?:[-_:.]?[0-9]{2}){1,2})?(?![0-9])"
+)
+_DECIMAL = re.compile(r"(?:(?<=[-_=])-)?(?:(?<![0-9])[0-9]+\.[0-9]+(?:e[-+]?[0-9]+)?|(?<![a-z])(?:nan|inf)(?![a-z]))")
+_WHOLE_METRIC = re.compile(r"(loss|acc|accuracy|score|reward|elo|ppl|bleu)([-_=]?)-?[0-9]+")
+_ENDING = re.compile(r"(?:\.[a-z][a-z0-9]*)*$")  # `.weights.h5`, `.pth.tar`
+_DUPLICATE = re.compile(r"-v[0-9]+(?=\.ckpt$)")  # Lightning appends this if the name is taken
+_PADDED = re.compile(r"0[0-9]{3,14}")  # LeRobot: `checkpoints/005000/pretrained_model`
+# The id of a run in W&B or MLflow. Unlike `resnet50`, it has a digit before a letter.
+_RUN_ID = re.compile(r"(?=.*[0-9][a-z])(?:[0-9a-z]{8}|[0-9a-f]{32})")
+_DIGITS = re.compile(r"[0-9]+")
+
+
+def step_of(path: str) -> int | None:
+    """Return the step in a checkpoint's name, or else in the name of a directory above it, such as `step_5/actor`."""
+    *parents, name = path.split("/")
+    step = _parse(name)[0]
+    if step is not None:
+        return step
+    for parent in reversed(parents):
+        counter = _counter_in(parent.lower())
+        if counter is not None:
+            return _value(counter)
+        if _PADDED.fullmatch(parent):
+            return int(parent)
+    return None
+
+
+def series_key(path: str) -> str:
+    """Return what the paths of one series have in common.
+
+    The key ignores steps, metrics and dates, and the numbers of directories such as `version_3`, which a trainer
+    creates at each start. It keeps the numbers of independent runs, such as `seed_1` or `stage2`.
+    """
+    *parents, name = path.split("/")
+    return "/".join([*map(_parent_key, parents), _parse(name)[1]])
+
+
+@lru_cache(maxsize=4096)  # each snapshot ranks all checkpoints of its directory again
+def _parse(name: str) -> tuple[int | None, str]:
+    """Return the step in a file or directory name, and the name without the values that vary within a series."""
+    name = _DUPLICATE.sub("", name.lower())
+    stem = _ENDING.sub("", name)
+    ending = name[len(stem) :]
+    stem = _without_metrics(_DATE.sub(_MASK, stem))
+    found = _counter_in(stem) or _last_bare_number(stem)
+    if found is None:
+        return None, stem + ending
+    stem = stem[: found.start(1)] + _MASK + stem[found.end(found.lastindex or 1) :]
+    for counter in _COUNTERS:
+        stem = counter.sub(lambda other: _DIGITS.sub(_MASK, other[0]), stem)
+    return _value(found), stem + ending
+
+
+def _without_metrics(stem: str) -> str:
+    stem = _DECIMAL.sub(_mask_unless_identifier, stem)
+    return _WHOLE_METRIC.sub(rf"\1\2{_MASK}", stem)
+
+
+def _counter_in(stem: str) -> re.Match[str] | None:
+    for counter in _COUNTERS:
+        if found := list(counter.finditer(stem)):
+            return found[-1]
+    return None
+
+
+def _last_bare_number(stem: str) -> re.Match[str] | None:
+    settings = [decimal.span() for decimal in _DECIMAL.finditer(stem)]
+    for found in reversed(list(_BARE_NUMBER.finditer(stem))):
+        start = found.start(1)
+        is_setting = any(first <= start < end for first, end in settings)
+        is_label = _IDENTIFIER.search(stem, 0, start) or _RUN_NUMBER.search(stem, 0, start)
+        if not (is_setting or is_label or _SHARD_COUNT.match(stem, found.end())):
+            return found
+    return None
+
+
+def _value(found: re.Match[str]) -> int:
+    return int(found[1]) * (1000 if found[2] else 1)
+
+
+def _parent_key(name: str) -> str:
+    if _RUN_ID.fullmatch(name):
+        return _MASK
+    return re.sub(r"[0-9]+(?:\.[0-9]+)?(?:e-[0-9]+)?", _mask_unless_identifier, name.lower())
+
+
+def _mask_unless_identifier(found: re.Match[str]) -> str:
+    return found[0] if _IDENTIFIER.search(found.string, 0, found.start()) else _MASK
