@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))
-_ARCHIVE, _PLANNING = "node/backup/streams/archive.py", "node/backup/streams/planning.py"
+_ARCHIVE, _BACKUP_RULES = "node/backup/streams/archive.py", "protocol/streams/backup_retention.py"
 _PENDING = "protocol/replication/pending.py"
 _SEEDS, _BACKUPS = "seeds streams", "tests/node/backup/test_stream_archive.py"
 
@@ -173,8 +173,8 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "deletes a backup's newest snapshot when it is retired",
-        _PLANNING,
-        "if key not in newest and (",
+        _BACKUP_RULES,
+        "if document.key not in newest and (",
         "if (",
         _BACKUPS,
     ),

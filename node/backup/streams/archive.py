@@ -24,11 +24,13 @@ from node.backup.streams.layout import (
     SNAPSHOTS,
     Snapshot,
     decode,
+    digest_in,
     part_key,
     short_hash,
 )
 from node.backup.streams.targets import Readable, Target, Write
 from node.objectstore.values import BucketError, Info, InMemory, ObjectMissingError
+from protocol.streams.backup_retention import Backup, Document, PartObject
 from protocol.values import Digest, Record
 
 MARKER_SECONDS = 900  # an older marker is void: its writer has died. This allows for ten minutes of clock error
@@ -62,6 +64,18 @@ class Inventory:
         """The complete snapshots that a restore would use and that no deletion threatens."""
         kept = ((key, each) for key, each in self.complete.items() if not self.is_removed(key))
         return {key: each for key, each in kept if self.doomed.isdisjoint(map(each.key_of, each.records))}
+
+    @cached_property
+    def backup(self) -> Backup:
+        """This listing as the retention rules see it."""
+        documents = []
+        for key, each in self.snapshots.items():
+            objects = frozenset(map(each.key_of, each.records))
+            state = (key in self.complete, key in self.verified, self.is_removed(key))
+            documents.append(Document(key, each.records, objects, *state))
+        keys = (key for key in self.objects if key.startswith(PARTS))
+        parts = tuple(PartObject(key, digest_in(key), self.objects[key].modified) for key in keys)
+        return Backup(tuple(documents), parts, has_unreadable=bool(self.unreadable))
 
     @cached_property
     def _bundles(self) -> dict[Digest, str]:

@@ -14,6 +14,7 @@ from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inv
 from node.backup.streams.layout import Snapshot, folder_of, part_key
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import Source
+from protocol.streams import backup_retention
 from protocol.streams.save_retention import replaced_names
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
@@ -107,22 +108,19 @@ class StreamCopier:
 
         Returns False if that mark must wait, because this node may still lack newer records of the stream.
         """
-        epochs, inventory = self._view.epochs(self.stream), self.archive.inventory
-        documents = planning.surplus_documents(epochs, inventory, has_successor)
-        parts = planning.surplus_parts(epochs, inventory, documents, self._uploaded, time.time())
+        epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
+        documents = backup_retention.surplus_documents(epochs, backup, has_successor)
+        parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)
-        if not any(epoch.records for epoch in epochs.values()):
-            for key in inventory.verified.keys() - documents:
-                is_replaced = planning.is_replaced(epochs, inventory.verified[key].index)
-                if planning.is_retired(epochs, inventory, key) and not is_replaced:
-                    if self._context.core.anti_entropy.is_catching_up():
-                        return False
-                    await self._in_thread(partial(self.archive.mark_removed, key))
-        kept = {
-            key: each for key, each in inventory.verified.items() if not planning.is_retired(epochs, inventory, key)
-        }
-        if not (self._cleared or has_successor) and planning.whole_save(kept):
+        for key in backup_retention.removed_documents(epochs, backup):
+            if key in documents:
+                continue
+            if self._context.core.anti_entropy.is_catching_up():
+                return False
+            await self._in_thread(partial(self.archive.mark_removed, key))
+        current = backup_retention.current_documents(epochs, backup)
+        if not (self._cleared or has_successor) and backup_retention.whole_save(current):
             await self._prune_predecessors()
         return True
 

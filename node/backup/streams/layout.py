@@ -22,6 +22,7 @@ DOCUMENT, REMOVED = ".jsonl.gz", ".removed"
 FORMAT = 1
 READABLE_CHARACTERS_MAX = 120  # of a stream's name in its key; the hash after it tells streams apart
 DOCUMENT_BYTES_MAX = 128 << 20  # uncompressed: 50,000 parts with the longest names
+_PART = re.compile(rf"{PARTS}((?:[0-9a-f]{{2}})+)")
 _BUNDLE = re.compile(rf"{PARTS}[0-9a-f]{{32}}\.tar")
 
 
@@ -65,6 +66,12 @@ class Snapshot:
 
 def part_key(digest: Digest) -> str:
     return f"{PARTS}{digest.hex()}"
+
+
+def digest_in(key: str) -> Digest | None:
+    """Return the digest that `part_key` made a key from, or None for any other key."""
+    match = _PART.fullmatch(key)
+    return bytes.fromhex(match[1]) if match else None
 
 
 def decode(content: bytes, known: Mapping[str, Record]) -> Snapshot | None:

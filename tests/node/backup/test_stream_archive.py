@@ -23,6 +23,7 @@ from node.workflows.adopt.streams import StreamAdoption
 from node.workflows.adopt.submit import Delivery
 from protocol.chunks import digest_of
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of
+from protocol.streams.backup_retention import surplus_documents, surplus_parts
 from protocol.streams.view import Epoch
 from protocol.values import Record
 
@@ -84,8 +85,8 @@ def epochs(*snapshots: Snapshot, retirement: Retirement | None = None) -> dict[s
 def pruned(archive: StreamArchive, known: dict[str, Epoch], now: float = 1_000) -> list[int]:
     """Prune, and return the contents that are left."""
     inventory = archive.survey()
-    documents = planning.surplus_documents(known, inventory)
-    archive.prune(documents, planning.surplus_parts(known, inventory, documents, (), now))
+    documents = surplus_documents(known, inventory.backup)
+    archive.prune(documents, surplus_parts(known, inventory.backup, documents, (), now))
     assert isinstance(archive.target, Memory)
     return sorted(int(content) for key, content in archive.target.contents.items() if "/parts/" in key)
 
@@ -141,8 +142,8 @@ def test_a_snapshot_is_not_verified_while_another_node_deletes_its_parts() -> No
 
 def test_a_deleter_spares_the_parts_of_a_snapshot_that_arrived_after_its_plan() -> None:
     deleter, known = stored(target := Memory(), OLD, NEW), epochs(NEW, retirement=BY_WRITER)
-    documents = planning.surplus_documents(known, inventory := deleter.survey())
-    parts = planning.surplus_parts(known, inventory, documents, (), 1_000)
+    documents = surplus_documents(known, (inventory := deleter.survey()).backup)
+    parts = surplus_parts(known, inventory.backup, documents, (), 1_000)
     uploader = stored(target, late := snapshot(6, 0))
     deleter.prune(documents, parts)
     assert [each.index for each in uploader.survey().verified.values()] == [late.index, NEW.index]
@@ -157,7 +158,7 @@ def test_a_chain_of_segments_needs_one_document_and_small_parts_share_a_tar() ->
     assert list(planning.lacking(known, archive.inventory, third.index.__ne__)) == [list(second.records)]
     key = archive.add_bundle(contents := {second.index.digest: b"2", third.index.digest: b"3"})
     archive.add_snapshot(replace(third, bundles=dict.fromkeys(contents, key)))
-    assert [archive.inventory.snapshots[k] for k in planning.surplus_documents(known, archive.inventory)] == [first]
+    assert [archive.inventory.snapshots[k] for k in surplus_documents(known, archive.inventory.backup)] == [first]
     reader, content = StreamArchive(archive.target, FOLDER), bytearray()
     reader.survey()
     for each in third.records:

@@ -18,7 +18,6 @@ from unittest.mock import patch
 import pytest
 
 from node.backup.bucket_copy import BucketCopy
-from node.backup.streams import planning
 from node.backup.streams.archive import StreamArchive, StreamReader
 from node.backup.streams.layout import part_key
 from node.backup.streams.targets import BucketTarget
@@ -35,6 +34,7 @@ from node.transfer.jobs import State, TransferJob
 from node.transfer.upload_dir import opened
 from protocol.chunks import digest_of
 from protocol.composites import position_of
+from protocol.streams.backup_retention import surplus_documents, surplus_parts
 from protocol.values import Record
 from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support import imitations
@@ -133,8 +133,8 @@ def check_streams(store: Store, url: str) -> None:
                 target.write(FOLDER + part_key(part.digest), InMemory(b"%d" % position_of(part.name).number))
             archive.add_snapshot(snapshot)
         known, inventory = epochs(NEW, retirement=BY_WRITER), archive.survey()
-        documents = planning.surplus_documents(known, inventory)
-        archive.prune(documents, planning.surplus_parts(known, inventory, documents, (), time.time()))
+        documents = surplus_documents(known, inventory.backup)
+        archive.prune(documents, surplus_parts(known, inventory.backup, documents, (), time.time()))
         reader, restored = StreamReader(target, FOLDER), bytearray()
         assert list(reader.survey().verified.values()) == [NEW]
         for part in NEW.records:

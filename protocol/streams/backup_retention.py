@@ -1,0 +1,170 @@
+"""Decides which objects of a stream a backup no longer needs.
+
+A backup has no policy of its own: it follows the stream's retirements. It stores one *document* per snapshot, and the
+snapshot's parts as separate objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from protocol.composites import Numbers, needs_of, position_of
+from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
+from protocol.streams.view import Epoch
+from protocol.values import Digest, Record
+
+ORPHAN_SECONDS = 3600  # a part that no document or known record needs may belong to another node's running upload
+
+Epochs = Mapping[str, Epoch]
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """One snapshot in a backup."""
+
+    key: str
+    records: tuple[Record, ...]  # those of its parts, followed by its index
+    objects: frozenset[str]  # the keys of the objects that have their content
+    is_complete: bool = True  # all of those objects exist
+    is_verified: bool = True  # it is complete and not removed, and no deletion threatens its objects
+    is_removed: bool = False  # it is marked as the last snapshot of a deleted stream
+
+    @property
+    def index(self) -> Record:
+        return self.records[-1]
+
+
+@dataclass(frozen=True, slots=True)
+class PartObject:
+    """An object with the content of one part, or a bundle of several small ones."""
+
+    key: str
+    digest: Digest | None  # None for a bundle
+    modified: float  # Unix time
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """One listing of a stream in a backup."""
+
+    documents: tuple[Document, ...] = ()  # newest first
+    parts: tuple[PartObject, ...] = ()
+    has_unreadable: bool = False  # a document is damaged or in a later format, so its parts are unknown
+
+    @property
+    def complete(self) -> list[Document]:
+        return [document for document in self.documents if document.is_complete]
+
+    @property
+    def verified(self) -> list[Document]:
+        return [document for document in self.documents if document.is_verified]
+
+
+def numbers_of(index: Record) -> Numbers:
+    """Return the numbers of an index and its parts."""
+    return Numbers.union([needs_of(index) or Numbers(), Numbers.of([position_of(index.name).number])])
+
+
+def is_retired(epochs: Epochs, backup: Backup, index: Record) -> bool:
+    """Whether a retirement covers a snapshot. A later index, also one that only the backup has, voids a condition."""
+    name, number = position_of(index.name)
+    epoch = epochs.get(name)
+    if epoch is None or epoch.retirement is None or not epoch.retirement.lists(number) or number in epoch.records:
+        return False
+    if epoch.retirement.through is None:
+        return epoch.retirement.author == index.origin
+    stored = (position_of(document.index.name) for document in backup.complete)
+    last = max([-1, *epoch.indexes, *(position.number for position in stored if position.epoch == name)])
+    return last <= epoch.retirement.through
+
+
+def is_replaced(epochs: Epochs, index: Record) -> bool:
+    """Whether an index belongs to a save that retention has retired, and not a user."""
+    epoch = epochs.get(position_of(index.name).epoch)
+    return is_shared(index) and epoch is not None and epoch.retirement is not None and epoch.retirement.ended
+
+
+def is_contained(document: Document, newer: Iterable[Document]) -> bool:
+    """Whether a verified document has all the records of another, as the newest of a chain of segments does."""
+    epoch = position_of(document.index.name).epoch
+    alike = (other for other in newer if other.is_verified and position_of(other.index.name).epoch == epoch)
+    return any(numbers_of(document.index) <= numbers_of(other.index) for other in alike)
+
+
+def whole_save(documents: Iterable[Document]) -> list[Document]:
+    """Return the documents of the newest multi-host checkpoint for which those of all hosts are among `documents`."""
+    by_epoch: dict[str, list[Document]] = {}
+    for document in documents:
+        if is_shared(document.index):
+            by_epoch.setdefault(position_of(document.index.name).epoch, []).append(document)
+    for shares in by_epoch.values():
+        if Save.of(record for share in shares for record in share.records).is_whole:
+            return shares
+    return []
+
+
+def last_resort(epochs: Epochs, backup: Backup, has_successor: bool) -> list[Document]:
+    """Return the documents of the newest complete snapshot, which stays even if it is retired.
+
+    The exception is a save that retention has retired, once the backup `has_successor` under another name.
+    """
+    newest = whole_save(backup.complete) or backup.complete[:1]
+    return [document for document in newest if not (has_successor and is_replaced(epochs, document.index))]
+
+
+def sole_descriptions(epochs: Epochs, staying: Iterable[Document], retired: Sequence[Document]) -> set[str]:
+    """Return the keys of the retired documents that stay because no other one describes a record that is kept."""
+    described = {record.digest for document in staying if document.is_complete for record in document.records}
+    undescribed = {record.digest for epoch in epochs.values() for record in epoch.records.values()} - described
+    keys = set()
+    for document in retired:
+        if needed := undescribed.intersection(record.digest for record in document.records):
+            undescribed -= needed
+            keys.add(document.key)
+    return keys
+
+
+def surplus_documents(epochs: Epochs, backup: Backup, has_successor: bool = False) -> list[str]:
+    """Return the keys of the documents that are retired or contained in a newer one, and that no rule keeps."""
+    newest = {document.key for document in last_resort(epochs, backup, has_successor)}
+    staying: list[Document] = []
+    retired: list[Document] = []
+    contained: list[str] = []
+    for document in backup.documents:
+        if document.key not in newest and (document.is_removed or is_retired(epochs, backup, document.index)):
+            retired.append(document)
+        elif is_contained(document, staying):
+            contained.append(document.key)
+        else:
+            staying.append(document)
+    needed = sole_descriptions(epochs, staying, retired)
+    return [*contained, *(document.key for document in retired if document.key not in needed)]
+
+
+def surplus_parts(
+    epochs: Epochs, backup: Backup, documents: Collection[str], uploaded: Collection[str], now: float
+) -> list[str]:
+    """Return the parts that nothing needs once `documents` are deleted. This node has `uploaded` some of them."""
+    if backup.has_unreadable:
+        return []
+    needed = {key for document in backup.documents if document.key not in documents for key in document.objects}
+    recorded = {record.digest for epoch in epochs.values() for record in epoch.records.values()}
+    freed = {key for document in backup.documents if document.key in documents for key in document.objects}
+    freed.update(uploaded)
+    unneeded = (part for part in backup.parts if part.key not in needed and part.digest not in recorded)
+    return [part.key for part in unneeded if part.key in freed or now - part.modified > ORPHAN_SECONDS]
+
+
+def removed_documents(epochs: Epochs, backup: Backup) -> list[str]:
+    """Return the keys of the documents to mark as removed, because a user has deleted the whole stream."""
+    if any(epoch.records for epoch in epochs.values()):
+        return []
+    retired = (document for document in backup.verified if is_retired(epochs, backup, document.index))
+    return [document.key for document in retired if not is_replaced(epochs, document.index)]
+
+
+def current_documents(epochs: Epochs, backup: Backup) -> list[Document]:
+    """Return the documents that are verified and not retired."""
+    return [document for document in backup.verified if not is_retired(epochs, backup, document.index)]
