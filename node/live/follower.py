@@ -18,7 +18,7 @@ from node.ingest.sqlite.offline_copy import InUseElsewhereError
 from node.ingest.sqlite.reset_detection import label_of
 from node.ingest.sqlite.snapshot import SnapshotStoppedError, SourceBusyError
 from node.ingest.sqlite.source import DatabaseSource
-from node.live import history, marks
+from node.live import marks
 from node.live.capture import Snapshot
 from node.live.lag import Lag
 from node.live.resets import keep_apart
@@ -32,8 +32,9 @@ from protocol.effects import Inline, Report
 from protocol.errors import NO_REASON, Reason, SporeError, code_of
 from protocol.names import called
 from protocol.replication.lineage import NOTE
+from protocol.streams import live_retention
 from protocol.streams.writer import KeepPolicy, MissingPartsError
-from protocol.values import Record, RecordKey, State, text_in
+from protocol.values import Record, RecordKey, text_in
 from storage.blobstore.ingest import Accepted
 from storage.errors import FileGoneError
 
@@ -44,6 +45,7 @@ POLL_FRAMES = 200  # the WAL is read about this often, well before the writer re
 POLL_SECONDS_MIN = 0.01
 IDLE_SECONDS = 30.0  # after this long without a change, the follower closes the file and waits for the watcher
 ASLEEP_SECONDS = 600.0  # after this long, it also frees its page table and ends its epoch
+DORMANT_SECONDS = 3600.0  # between its wake-ups after that
 PRUNE_SECONDS = 30.0
 JUDGE_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 AGAIN_SECONDS = 5.0  # after a failure
@@ -141,7 +143,7 @@ class Follower:
         if self._is_idle:
             if self._tracker is not None and not self._is_stopping():
                 await self._in(self._shared.quick, self._tracker.source.close)
-            until = began + (PRUNE_SECONDS if self._tracker is not None else history.HOUR_MS / 1000)
+            until = began + (PRUNE_SECONDS if self._tracker is not None else DORMANT_SECONDS)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._wake.wait()
@@ -340,12 +342,12 @@ class Follower:
 
     def _policy(self) -> KeepPolicy:
         view, now_ms = self._context.core.streams, self._context.now_ms()
-        self._apart = [(old, kept) for old, kept in self._apart if view.whole(kept) and not view.is_durable(kept)]
+        self._apart = [(old, kept) for old, kept in self._apart if live_retention.awaits_copy(view, kept)]
         epochs, staying = (
             view.epochs(self.name),
             [*(old for old, _ in self._apart), *filter(None, [self._last_of_file])],
         )
-        return lambda snapshots: [*history.kept(snapshots, epochs, now_ms), *staying]
+        return lambda snapshots: [*live_retention.LivePolicy().kept(snapshots, epochs, now_ms), *staying]
 
     async def _maintain(self) -> None:
         """Prune the history, replace lost parts, and delete the whole versions that the stream has replaced."""
@@ -365,12 +367,8 @@ class Follower:
 
     async def _supersede(self, tracker: Tracker, head: Record) -> None:
         context = self._context
-        whole = context.core.ctx.current(self.name)
-        if whole is None or whole.state is not State.LIVE or whole.order > head.order:
-            return
-        if context.core.ctx.writer(whole.origin) != context.core.ctx.writer(context.node):
-            return
-        if whole.key == self.whole_wanted_after or not any(map(context.core.streams.is_durable, self._after(whole))):
+        whole = live_retention.replaced_version(context.core.streams, head)
+        if whole is None or whole.key == self.whole_wanted_after:
             return
         continued: bool | None = self.is_log
         if not self.is_log and text_in(whole.meta, NOTE):
@@ -380,9 +378,6 @@ class Follower:
         elif continued is False:  # the scheduler compares the next whole version with it, and keeps it apart
             self.whole_wanted_after = whole.key
             context.ingestor.databases.want(self.path)
-
-    def _after(self, whole: Record) -> list[Record]:
-        return [index for index in self._context.core.streams.snapshots(self.name)[:4] if index.order > whole.order]
 
     async def _release(self) -> None:
         """Close the file and end the epoch. The next attempt resumes from the newest snapshot."""

@@ -17,6 +17,7 @@ from node.streams.registry import Streams
 from protocol.clock import age_ms
 from protocol.errors import Code, Reason
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
+from protocol.streams import live_retention
 from protocol.values import Record, State
 from storage.errors import StoreError
 
@@ -57,7 +58,7 @@ class Replicas(Assembler):
         snapshots = [index for index in core.streams.snapshots(stream) if marks.is_paged(index)]
         whole = core.ctx.current(stream)
         whole = whole if whole is not None and whole.state is State.LIVE else None
-        if snapshots and self._has_expired(snapshots[0]):
+        if snapshots and live_retention.has_expired(core.streams, snapshots[0]):
             await self._streams.delete(stream)
         is_current = bool(snapshots) and (whole is None or whole.order < snapshots[0].order)
         if not (is_current and marks.LARGE_MARK in snapshots[0].meta and self._is_holder(snapshots)):
@@ -100,13 +101,6 @@ class Replicas(Assembler):
         arrival.is_given_up = not await self._in_thread(partial(self.files.prepare, stream, segments, size, paths))
         self._stale.add(stream)
         return TICK_SECONDS if idle_seconds < HELD_SECONDS else WANTED_SECONDS if idle_seconds < 60 else HELD_SECONDS
-
-    def _has_expired(self, newest: Record) -> bool:
-        core, kind = self._context.core, self._context.fleet.kind(newest.kind)
-        if kind is None or kind.expire_after_seconds is None or not core.members.policies_agree():
-            return False
-        is_old = age_ms(newest.hlc, self._context.now_ms()) > kind.expire_after_seconds * 1000
-        return is_old and not core.backlog.is_unsent(newest)
 
     def _expects(self, records: list[Record]) -> bool:
         """Whether this node will have the content of all these records. It fetches no unwanted part that is durable."""

@@ -17,11 +17,12 @@ from hypothesis import strategies as st
 from node.ingest.log_source import LogSource
 from node.ingest.sqlite.snapshot import SnapshotStoppedError
 from node.ingest.sqlite.source import DatabaseSource
-from node.live import history, plain_file
+from node.live import plain_file
 from node.live.compaction import to_rewrite
 from node.live.lag import Lag
 from node.live.page_table import Layer
 from protocol.composites import Position, index_name
+from protocol.streams.live_retention import LivePolicy
 from protocol.streams.view import Epoch
 from protocol.values import Record
 from storage.blobstore.blobs import InlineBlob
@@ -144,14 +145,14 @@ def test_history_is_thinned_with_age_and_limited_in_size() -> None:
     ages = [*range(0, 4_000, 10), *range(4_000, 30 * 3600, 600)]
     snapshots = [_index(len(ages) - at, now - age, 100) for at, age in enumerate(ages)]
     snapshots.append(_index(0, 0, 100, ("rows", "/")))
-    kept = sorted({now - (index.hlc >> 16) // 1000 for index in history.kept(snapshots, epochs, now * 1000)})
+    kept = sorted({now - (index.hlc >> 16) // 1000 for index in LivePolicy().kept(snapshots, epochs, now * 1000)})
     assert kept[:6] == [0, 10, 20, 30, 40, 50]
     assert kept[-1] == now, "the last snapshot with a sample of its rows stays"
     assert 23 * 3600 <= kept[-2] <= 24 * 3600
     assert all(b - a <= (60 if b < 3_500 else 4_200) for a, b in pairwise(kept[:-1]))
     assert len(kept) < 100
     rewritten = [_index(9 - age, now - age, 1 << 30) for age in range(9)]
-    assert set(history.kept(rewritten, epochs, now * 1000)) == set(rewritten[:3])
+    assert set(LivePolicy().kept(rewritten, epochs, now * 1000)) == set(rewritten[:3])
 
 
 def test_the_lag_lasts_until_a_snapshot_is_durable() -> None:

@@ -1,0 +1,103 @@
+"""The rules that keep and delete the snapshots of a live database or log."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from protocol.clock import age_ms, stamp_ms
+from protocol.composites import needs_of, position_of
+from protocol.names import called
+from protocol.replication.lineage import NOTE
+from protocol.streams.marks import size_of
+from protocol.streams.view import Epoch, StreamView
+from protocol.values import Digest, Record, State, text_in
+
+MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+SUCCESSORS_TRIED = 4  # the newest snapshots may still be on their way
+
+
+@dataclass(frozen=True, slots=True)
+class LivePolicy:
+    """The history that a writer keeps for `spore get --at`. Snapshots are always listed newest first."""
+
+    all_ms: int = MINUTE_MS  # every snapshot is kept this long, so that no reader loses the one that it has just chosen
+    # up to each age, one snapshot per period
+    periods: tuple[tuple[int, int], ...] = ((HOUR_MS, MINUTE_MS), (24 * HOUR_MS, HOUR_MS))
+    spare_bytes: int = 64 << 20  # history may take this much, and twice the size of the file
+
+    def kept(self, snapshots: Sequence[Record], epochs: Mapping[str, Epoch], now_ms: int) -> list[Record]:
+        """Return the snapshots to keep."""
+        chosen = {index.key: index for index in younger_than(snapshots, self.all_ms, now_ms)}
+        for limit_ms, period_ms in self.periods:
+            candidates = younger_than(snapshots, limit_ms, now_ms)
+            chosen |= {index.key: index for index in one_per_period(candidates, period_ms)}
+        ordered = sorted(chosen.values(), key=lambda index: index.order, reverse=True)
+        affordable = within_space([*snapshots[:1], *ordered], epochs, self.spare_bytes)
+        return [*affordable, *last_compared(snapshots)]
+
+
+def younger_than(snapshots: Sequence[Record], limit_ms: int, now_ms: int) -> list[Record]:
+    return [index for index in snapshots if now_ms - stamp_ms(index.hlc) < limit_ms]
+
+
+def one_per_period(snapshots: Sequence[Record], period_ms: int) -> list[Record]:
+    best: dict[int, Record] = {}
+    for index in snapshots:
+        period = stamp_ms(index.hlc) // period_ms
+        best[period] = min(best.get(period, index), index, key=_cost)
+    return list(best.values())
+
+
+def _cost(index: Record) -> tuple[int, int]:
+    """Prefer the snapshot that directly follows a compaction, because it keeps the fewest parts alive."""
+    return len(needs_of(index) or ()), -index.hlc
+
+
+def within_space(snapshots: list[Record], epochs: Mapping[str, Epoch], spare_bytes: int) -> list[Record]:
+    """Return the leading snapshots whose parts take no more space than three whole copies and `spare_bytes`."""
+    counted: set[Digest] = set()
+    total = largest = 0
+    for count, index in enumerate(snapshots):
+        epoch = epochs.get(position_of(index.name).epoch) or Epoch("")
+        for record in (index, *filter(None, map(epoch.records.get, needs_of(index) or ()))):
+            total += 0 if record.digest in counted else record.size
+            counted.add(record.digest)
+        largest = max(largest, size_of(index))
+        if total > 3 * largest + spare_bytes:
+            return snapshots[:count]
+    return snapshots
+
+
+def last_compared(snapshots: Sequence[Record]) -> list[Record]:
+    """Return the last snapshot that was compared with its successors: it has the content from before a reset."""
+    return [index for index in snapshots if text_in(index.meta, NOTE)][:1]
+
+
+def awaits_copy(view: StreamView, copy: Record) -> bool:
+    """Whether the snapshot before a reset must stay, because its copy under another name is not durable yet."""
+    return view.whole(copy) is not None and not view.is_durable(copy)
+
+
+def replaced_version(view: StreamView, head: Record) -> Record | None:
+    """Return this writer's whole version of a file if a durable snapshot follows it.
+
+    The writer deletes that version once it has checked that the file still has the version's rows.
+    """
+    ctx, name = view.ctx, called(head.name)
+    whole = ctx.current(name)
+    if whole is None or whole.state is not State.LIVE or whole.order > head.order:
+        return None
+    if ctx.writer(whole.origin) != ctx.writer(ctx.node):
+        return None
+    later = (index for index in view.snapshots(name)[:SUCCESSORS_TRIED] if index.order > whole.order)
+    return whole if any(map(view.is_durable, later)) else None
+
+
+def has_expired(view: StreamView, newest: Record) -> bool:
+    """Whether a stream is deleted on all nodes, because its newest snapshot is older than `expire_after`."""
+    kind = view.ctx.fleet.kind(newest.kind)
+    if kind is None or kind.expire_after_seconds is None or not view.members.policies_agree():
+        return False
+    is_old = age_ms(newest.hlc, view.ctx.now_ms) > kind.expire_after_seconds * 1000
+    return is_old and not view.backlog.is_unsent(newest)
