@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
@@ -19,18 +18,18 @@ from node.directories.replicas import DirectoryReplicas
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from node.streams.writer import StreamWriter
-from protocol.clock import age_ms
 from protocol.composites import Meta
 from protocol.errors import SporeError
 from protocol.names import folder_name
 from protocol.replication.lineage import LINEAGE, lineage_of
 from protocol.replication.removals import standing
 from protocol.scope import is_guest
-from protocol.streams.writer import MODE, KeepPolicy
-from protocol.values import MODIFIED, Record, text_in
+from protocol.streams.directory_conflicts import are_of_one_writer, is_foreign, was_copy_deleted
+from protocol.streams.directory_retention import DirectoryPolicy
+from protocol.streams.writer import MODE
+from protocol.values import MODIFIED, Record
 from storage.blobstore.access import umask_meta_above
 from storage.blobstore.ingest import Accepted
-from storage.blobstore.trash import KEPT_SECONDS, SUPERSEDED_MAX
 
 if TYPE_CHECKING:
     from node.directories.source import Scan
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
 AVERAGE_BYTES_MAX = 256 << 10  # with larger files, the costs per file no longer dominate
 CACHED_FILES_MAX = 100_000  # in the listings that are kept between puts: about 30 MB
 IDLE_SECONDS = 6 * 3600.0  # then the next put loads its listing again
+POLICY = DirectoryPolicy()
 
 
 class Request(NamedTuple):
@@ -138,7 +138,7 @@ class Directories:
             session.listing = None
             session.writer.state.abandon()
             with suppress(SporeError):
-                await session.writer.prune(self._policy(request.name))
+                await session.writer.prune(self._kept)
             if isinstance(error, NeedsArchive | PermissionError):
                 return None
             raise
@@ -195,7 +195,7 @@ class Directories:
             assert head is not None, "a new listing has changed"
             session.listing = listing
             return head
-        if head is not None and self._conflicts.is_foreign(head):
+        if head is not None and is_foreign(context.core.ctx, head):
             await self._conflicts.create(head)
         lineage = LINEAGE, lineage_of(context.core.ctx.store)
         meta: Meta = (marks.DIRECTORY_MARK, ("private_to", ""), lineage, *sealed[1], *request.meta)
@@ -232,32 +232,12 @@ class Directories:
 
     # --- retention ---
 
-    def _policy(self, name: str) -> KeepPolicy:
-        """Keep the kind's `versions`, and for a day those that were replaced from another path or by another writer."""
-        kind, conflicts = self._context.fleet.kind_of(name), self._conflicts
-
-        def is_recently_replaced(newer: Record, index: Record) -> bool:
-            sources = {(conflicts.writer_of(each), text_in(each.meta, marks.SOURCE)) for each in (newer, index)}
-            return len(sources) > 1 and self._is_recent(newer)
-
-        def kept(history: Sequence[Record]) -> list[Record]:
-            if kind is None or not self._context.core.members.policies_agree():
-                return list(history)
-            # The replacing snapshot stays too, or each later one would start the day again.
-            pairs = [pair for pair in pairwise(history) if is_recently_replaced(*pair)][:SUPERSEDED_MAX]
-            last = {conflicts.writer_of(index): index for index in reversed(history)}.values()
-            unsaved = (index for index in last if conflicts.is_foreign(index) and conflicts.lacks_copy(index))
-            return [*history[: kind.versions], *chain(*pairs), *unsaved]
-
-        return kept
-
-    def _is_recent(self, record: Record) -> bool:
-        """Whether the trash would still have an archive that this record has replaced."""
-        return age_ms(record.hlc, self._context.now_ms()) < KEPT_SECONDS * 1000
+    def _kept(self, history: Sequence[Record]) -> list[Record]:
+        return POLICY.kept(self._context.core.streams, history)
 
     async def _close(self, name: str) -> None:
         if (session := self._sessions.pop(name, None)) is not None:
-            await self._streams.close(session.writer, self._policy(name))
+            await self._streams.close(session.writer, self._kept)
 
     def _limit_listings(self) -> None:
         """Drop the listings that were used longest ago, until the others fit the limit."""
@@ -280,29 +260,17 @@ class Directories:
             archives = standing(context.core.ctx.versions(folder_name(name)))
             later = [each for each in (*snapshots, *archives) if own and each.order > own[0].order]
             if session and own and not later and context.loop.time() < session.used_at + IDLE_SECONDS:
-                await session.writer.prune(self._policy(name))
+                await session.writer.prune(self._kept)
                 return
             await self._close(name)
             if later and not any(marks.CONVERTED_MARK in each.meta for each in later):
                 await self._step_back(name, own[0], later)
-            if self._are_outdated(name, snapshots, archives):
+            if POLICY.are_outdated(context.core.streams, snapshots, archives):
                 await self._streams.delete(name)
 
     async def _step_back(self, name: str, last: Record, later: list[Record]) -> None:
         """End this node's epochs, so that a writer that continues them may prune them."""
-        conflicts = self._conflicts
-        if not (any(conflicts.are_of_one_writer(last, each) for each in later) or conflicts.was_deleted(last)):
-            await conflicts.create(last)
+        view = self._context.core.streams
+        if not (any(are_of_one_writer(view.ctx, last, each) for each in later) or was_copy_deleted(view, last)):
+            await self._conflicts.create(last)
         await StreamWriter(self._context, name, None).prune(lambda history: history, ended=True)
-
-    def _are_outdated(self, name: str, snapshots: list[Record], archives: list[Record]) -> bool:
-        """Whether all snapshots are this node's, and it has since written as many durable archives as are kept.
-
-        Snapshots skip the trash, so an archive counts only after a day, unless it is a conversion of the only one.
-        """
-        core, kind, is_foreign = self._context.core, self._context.fleet.kind_of(name), self._conflicts.is_foreign
-        if not snapshots or kind is None or any(map(is_foreign, snapshots)):
-            return False
-        later = (each for each in archives if each.order > snapshots[0].order and not is_foreign(each))
-        due = (r for r in later if not self._is_recent(r) or (marks.CONVERTED_MARK in r.meta and len(snapshots) == 1))
-        return core.members.policies_agree() and sum(core.backlog.enough(each, 0, 0) for each in due) >= kind.versions

@@ -68,8 +68,8 @@ DIRECTORY_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "keeps no conflict copy of another writer's snapshot of a directory",
         "node/directories/service.py",
-        "if head is not None and self._conflicts.is_foreign(head):",
-        "if head is not None and not self._conflicts.is_foreign(head):",
+        "if head is not None and is_foreign(context.core.ctx, head):",
+        "if head is not None and not is_foreign(context.core.ctx, head):",
         f"{_AGENTS} -k another_writer",
     ),
     Mutant(
