@@ -22,12 +22,13 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from node.ipc.interface import JsonObject
 from node.live import marks
-from node.watch.history import Summary, snapshots_of
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
 from protocol.links.ranges import Extent, within
 from protocol.names import NAME_BYTES_MAX, called, folder_name, is_composite, is_folder
 from protocol.shares.saves import Save
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary
 from protocol.values import Record, RecordKey
 from storage.snapshots.listing import joined
 

@@ -11,7 +11,6 @@ from node.api import responses as r
 from node.directories.marks import is_directory
 from node.ipc.folder_names import record_name
 from node.live.marks import LARGE_MARK
-from node.watch.history import snapshots_of
 from protocol.clock import stamp_ms
 from protocol.composites import artifact_name, is_index
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
@@ -19,6 +18,7 @@ from protocol.names import INDEX_KIND, called, folder_name, is_composite, is_fol
 from protocol.placement.lanes import in_filter
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.shares.records import is_shared
+from protocol.streams.order import snapshots_of
 from protocol.values import JOB_NODES, Holding, Record, State, number_in, stores_of, text_in
 from storage.manifest.queries import Listed, check_glob
 

@@ -3,6 +3,5 @@
 - `service` has the watches of an agent, and `registry` persists them. `watch` schedules the snapshots of one directory.
 - `snapshotter` brings a listing up to date in a thread: `scan` finds the changes, `checkpoints` decides which of them
   are whole, `capture` reads files, and `parts` stores their content.
-- `exclusions` and `access` decide which files are read, and `retention` which snapshots are kept.
-- `history` describes the snapshots of a stream from its records.
+- `exclusions` and `access` decide which files are read. `protocol.streams` decides which snapshots are kept.
 """

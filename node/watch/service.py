@@ -17,13 +17,14 @@ from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from node.streams.writer import StreamError
 from node.watch import registry
-from node.watch.history import Summary, short_name, snapshot_id, snapshots_of
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
 from protocol.names import check_path
 from protocol.shares.records import Job
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary, short_name, snapshot_id
 from protocol.values import Digest, Record
 from storage.errors import storage_errors
 

@@ -20,11 +20,9 @@ from typing import TypeVar
 from node.mirror.inotify import Notifications
 from node.runtime.context import DISK_ERRORS, AgentContext
 from node.streams.registry import Streams
-from node.watch import retention
 from node.watch.access import Access
 from node.watch.capture import Settings
 from node.watch.checkpoints import step_of
-from node.watch.history import Summary, owners_text, shortened, snapshot_id, snapshots_of, stream_of
 from node.watch.parts import MODE, Parts
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
@@ -32,6 +30,9 @@ from node.watch.snapshotter import NO_FILES, Snapshotter, Update, with_parents
 from protocol.chunks import digest_of
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.streams import watch_retention
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary, owners_text, shortened, snapshot_id, stream_of
 from protocol.streams.writer import MissingPartsError
 from protocol.values import Digest, Record
 from storage.blobstore.blobs import whole
@@ -371,7 +372,7 @@ class Watch:
         return self._context.blobstore.accept_bytes(index.encode(), MODE), summary
 
     def _policy(self, history: Sequence[Record]) -> list[Record]:
-        return retention.kept(history, self.registration.keep_last, self._context.now_ms() / 1000)
+        return watch_retention.kept(history, self.registration.keep_last, self._context.now_ms() / 1000)
 
     async def _prune(self) -> None:
         """Prune, and do so again until the newest snapshot is durable, because older ones are kept until then."""

@@ -15,8 +15,8 @@ from node.api.handlers.watch import WatchHandler
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, SEAT, require_lease_name, require_run_name
-from node.watch.history import stream_of
 from protocol.clock import stamp_ms
+from protocol.streams.summary import stream_of
 from protocol.values import number_in, text_in
 
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news

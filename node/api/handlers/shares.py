@@ -65,9 +65,9 @@ class ShareHandler:
         from node.ingest.checkpoints.frameworks import Checkpoint
         from node.ingest.checkpoints.proofs import proof_of
         from node.watch.access import Access
-        from node.watch.history import owners_text
         from node.watch.shares.watched import subset
         from node.watch.shares.writing import ShareUpload
+        from protocol.streams.summary import owners_text
         from storage.archive.tree import read_tree, with_link_targets
 
         access = Access(os.path.realpath(path), user)

@@ -13,14 +13,15 @@ from node.api.reader import Copy, open_copy
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.streams.writer import StreamError, wait_for_copies
-from node.watch.history import Summary, short_name, snapshot_id, snapshots_of, stream_of, taken_at
-from node.watch.retention import KEEP_LAST
 from node.watch.shares.registry import incompleteness
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Position, is_index, needs_of, part_name, position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.shares.records import InvalidShareError, is_shared
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of, taken_at
+from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import Record
 from storage.errors import StoreError
 

@@ -16,14 +16,14 @@ from node.runtime.context import AgentContext
 from node.watch.access import Access
 from node.watch.capture import CHANGING, SECOND_NS, Deferred, Settings
 from node.watch.checkpoints import has_writer, is_log, step_of
-from node.watch.history import owners_text, stream_of
 from node.watch.registry import Registration
-from node.watch.retention import KEEP_LAST
 from node.watch.shares.registry import Shared, Shares
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.shares.records import Job, Proof, Share
 from protocol.streams.sharing import RetiredSaveError, next_count, on_disk_text, slack_ms
+from protocol.streams.summary import owners_text, stream_of
+from protocol.streams.watch_retention import KEEP_LAST
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.errors import FileChangingError
 from storage.portable.shares import PARTIAL

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.watch.history import Summary, taken_at
+from protocol.streams.summary import Summary, taken_at
 from protocol.values import Record
 
 KEEP_LAST = 3

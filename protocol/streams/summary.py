@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
 
 from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
 from protocol.fleet import WATCH_KIND
-from protocol.shares.records import is_shared
-from protocol.streams.view import StreamView
 from protocol.values import Record
 
 TEXT_BYTES_MAX = 160  # per path; all fields together have 700 bytes
@@ -76,12 +73,3 @@ def snapshot_id(index: Record) -> str:
 
 def taken_at(index: Record) -> float:
     return stamp_ms(index.hlc) / 1000
-
-
-def snapshots_of(view: StreamView, name: str) -> list[Record]:
-    return newest_first([index for index in view.snapshots(stream_of(name)) if not is_shared(index)])
-
-
-def newest_first(snapshots: Sequence[Record]) -> list[Record]:
-    """Order snapshots by generation, then time: a machine that returns after its run has moved on writes stale ones."""
-    return sorted(snapshots, key=lambda index: (Summary.of(index).generation, index.order), reverse=True)

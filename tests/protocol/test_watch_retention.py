@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from node.watch.history import Summary, newest_first, owners_text, shortened
-from node.watch.retention import DELETED_SECONDS, HOURS, KEEP_LAST, kept
 from protocol.clock import COUNTER_BITS
+from protocol.streams.order import newest_first
+from protocol.streams.summary import Summary, owners_text, shortened
+from protocol.streams.watch_retention import DELETED_SECONDS, HOURS, KEEP_LAST, kept
 from protocol.values import Record
 
 START = 1_800_000_000
