@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cache, partial
 from glob import escape
 from heapq import nlargest
 from typing import TYPE_CHECKING
@@ -33,6 +33,8 @@ from protocol.names import called, is_composite, is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
 from protocol.shares.records import is_shared
+from protocol.shares.saves import Save
+from protocol.streams.save_order import ranked_time_ms, run_of
 from protocol.values import Record
 from storage.blobstore.trash import Dropped, TrashReason
 
@@ -149,7 +151,7 @@ async def newest_matching(agent: Agent, glob: str) -> str:
     match. An artifact that no live node has is returned only if no other match is reachable.
     """
     newest: list[Record] = []
-    rank = partial(_rank, agent, glob)
+    rank = partial(_rank, agent, glob, cache(agent.core.streams.saves_below))
     async for page in visible_artifacts(agent, glob.rstrip("/")):
         fit = (listed.record for listed in page if _is_whole(agent, listed.record))
         among = (
@@ -181,10 +183,13 @@ def _is_within_reach(agent: Agent, record: Record) -> bool:
     return any(map(agent.core.members.is_alive, (record.origin, *holders)))
 
 
-def _rank(agent: Agent, glob: str, record: Record) -> tuple[int, object, object]:
+def _rank(
+    agent: Agent, glob: str, saves_of_run: Callable[[str], list[Save]], record: Record
+) -> tuple[int, object, object]:
     kind = agent.fleet.kind_of(record.name)
     order, save = save_order(record), agent.core.streams.save_of(record)
-    order = order if save is None else (save.order[0] << COUNTER_BITS, *order[1:])
+    if save is not None:
+        order = (ranked_time_ms(save, saves_of_run(run_of(save.name))) << COUNTER_BITS, *order[1:])
     return suitability(record, glob, bool(kind and kind.newest_kept)), order, record.order
 
 

@@ -10,9 +10,11 @@ from protocol.clock import saved_stamp, stamp_ms
 from protocol.composites import Numbers, is_index, needs_of, position_of
 from protocol.names import called
 from protocol.shares.records import SUM_MODULUS, Share, host_of
-from protocol.values import Digest, Record
+from protocol.values import Digest, Record, number_in
 
 RANGES_NAMED_MAX = 8
+GENERATION, WATCH_GENERATION = "generation", "watch_generation"  # in the first host's index; see `save_order`
+GENERATION_MAX = 1 << 62  # a record's metadata has signed 64-bit integers
 
 
 @dataclass(frozen=True)
@@ -20,6 +22,7 @@ class Save:
     """The known records of one epoch of a checkpoint's stream, by number. There is at least one."""
 
     known: Mapping[int, Record]
+    assigned_generation: int = 0  # overrides the stated one; see `save_order.saves_in`
 
     @staticmethod
     def of(records: Iterable[Record]) -> Save:
@@ -59,10 +62,28 @@ class Save:
         return self.head.digest if self.head else b""
 
     @cached_property
-    def order(self) -> tuple[int, int, str]:
-        """The sort key among the saves of a series. The earliest host counts, because another may have been late."""
-        first = min(record.hlc for record in self.known.values())
-        return stamp_ms(min(map(saved_stamp, self.indexes.values()), default=first)), first, self.epoch
+    def stated_generation(self) -> int:
+        """The generation in the first host's index, or 0."""
+        stated = number_in(self.indexes[0].meta, GENERATION) if 0 in self.indexes else None
+        return stated if stated is not None and 0 < stated <= GENERATION_MAX else 0
+
+    @property
+    def generation(self) -> int:
+        return self.assigned_generation or self.stated_generation
+
+    @cached_property
+    def first_stamp(self) -> int:
+        return min(record.hlc for record in self.known.values())
+
+    @cached_property
+    def time_ms(self) -> int:
+        """The save time of the earliest host, because another may have been late."""
+        return stamp_ms(min(map(saved_stamp, self.indexes.values()), default=self.first_stamp))
+
+    @property
+    def order(self) -> tuple[int, int, int, str]:
+        """The sort key among the saves of a run."""
+        return self.generation, self.time_ms, self.first_stamp, self.epoch
 
     @cached_property
     def missing_ranks(self) -> Numbers:

@@ -21,11 +21,12 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from node.watch.shares.registry import Shared, incompleteness
 from protocol.errors import Code, SporeError, reason_of
-from protocol.fleet import Kind
+from protocol.fleet import WATCH_KIND, Kind
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
+from protocol.streams.save_order import is_continued, run_of
 
 if TYPE_CHECKING:
     from node.watch.shares.writing import ShareUpload
@@ -119,6 +120,7 @@ class ShareHandler:
     def _row(self, save: Save) -> JsonObject:
         view, terms, records = self.agent.core.streams, save.terms, save.records if save.is_whole else []
         reachable = (view.is_reachable(record.digest) or view.backlog.is_backed_up(record) for record in records)
+        snapshots = view.snapshots(run_of(save.name)) if save.name.startswith(f"{WATCH_KIND}/") else []
         return {
             "name": save.name,
             "save": save.epoch,
@@ -135,7 +137,8 @@ class ShareHandler:
             "copies": min((len(view.backlog.receipts(record)) for record in records), default=0),
             "size": save.size,
             "files": sum(share.files for share in save.shares.values()),
-            "time": save.order[0] / 1000,
+            "time": save.time_ms / 1000,
+            "continued": is_continued(save, filter(view.is_available, snapshots)),
         }
 
     async def save_files(self, name: str, version: str, user: int) -> list[JsonObject]:
