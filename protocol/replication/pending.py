@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from itertools import islice
 
-from protocol.composites import INHERITED_MARK
+from protocol.composites import INHERITED_MARK, Position, index_name, is_index, needs_of, part_name, position_of
 from protocol.context import Context
 from protocol.effects import INLINE_BYTES_MAX, Answer
 from protocol.errors import NO_REASON, Code, Reason, code_in
@@ -24,6 +24,7 @@ from protocol.placement.lanes import in_filter, in_lane
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
+from protocol.replication.part_holders import Holders, PartHolders
 from protocol.shares.records import is_shared
 from protocol.values import (
     JOB_NODES,
@@ -42,6 +43,7 @@ from protocol.values import (
 RECOUNTS_PER_TICK = 1_000  # digests recounted per event: 30 ms of work
 NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
 ONLY_HOSTS = Reason(Code.NOT_ENOUGH_NODES, "only the hosts of its job have it; every other node is down or full")
+HOLDERS_SILENT = Reason(Code.PEER_UNREACHABLE, "the nodes that hold its earlier parts have not answered")
 QUEUED = Reason(Code.QUEUED, "waiting for its turn")
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
 
@@ -64,6 +66,7 @@ class PendingReplication:
     removed: Place | None = None  # a file with this data that its user has deleted meanwhile
     withheld: bool = False  # it is in the WAL but its record is not committed, so no peer learns of it
     was_durable: bool = False  # a conflict copy of a version that was durable; no WAL entry protects it
+    part_holders: PartHolders | None = None  # of a new index: they must answer an offer of it
 
     def last_refusal(self) -> Reason:
         """Return the refusal of the last node in name order. There must be one."""
@@ -104,6 +107,7 @@ class ReplicationBacklog:
         self._withheld: dict[RecordKey, PendingReplication] = {}
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
         self._uncounted: dict[Digest, None] = {}  # to be recounted; at most those pending or waited for
+        self._awaiting_holders: dict[Digest, None] = {}  # indexes that are recounted on the next tick
         self._waits: dict[Digest, dict[int, Wait]] = {}
         self._wait_digest: dict[int, Digest] = {}
         self.unreached: dict[NodeId, dict[RecordKey, None]] = {}  # holders that can only be asked indirectly
@@ -133,9 +137,40 @@ class ReplicationBacklog:
         pending.copies, pending.kept, pending.receipts = copies, kept, {}
         if just_accepted:  # repair may have opened it from the manifest before its commit was reported
             pending.knowing = (self.ctx.store,)
+            pending.part_holders = self._part_holders(record)
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
         return None if self.settle_if_durable(pending) else pending
+
+    def _part_holders(self, index: Record) -> PartHolders | None:
+        """Return the remote holders of the parts that an index of this node needs. None for any other record."""
+        if index.origin != self.ctx.node or not is_index(index.name) or is_shared(index):
+            return None
+        stream, epoch = called(index.name), position_of(index.name).epoch
+        groups: dict[Holders, None] = {}
+        for number in needs_of(index) or ():
+            position = Position(epoch, number)
+            part = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
+            copies = self.copies_of(part.digest) if part is not None else ()
+            remote = sorted((held.node, held.store) for held in copies if held.store != self.ctx.store)
+            groups[tuple(remote)] = None
+        return PartHolders(tuple(groups), self.ctx.now_ms)
+
+    def awaited_holders(self, pending: PendingReplication) -> list[NodeId]:
+        """Return the holders of a new index's parts that must still answer an offer of it."""
+        if pending.part_holders is None:
+            return []
+        return pending.part_holders.awaited(self.members, self.ctx.min_copies(pending.record))
+
+    def on_answer(self, node: NodeId, record: Record) -> None:
+        """Note that a node has stored or refused an offered record, and so is in contact."""
+        pending = self.open.get(record.key)
+        if pending is None or pending.part_holders is None:
+            return
+        pending.part_holders.answered.add(node)
+        if record.digest in self._awaiting_holders:
+            self.settle_if_durable(pending)
+            self._answer_waits(record.digest)
 
     def withhold(self, record: Record) -> None:
         """Track a version from the WAL whose record is not committed yet. `add` opens its replication later."""
@@ -178,6 +213,7 @@ class ReplicationBacklog:
 
     def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:
         """Count a peer's existing copy now that it acknowledged the record. Returns the replications to replan."""
+        self.on_answer(node, record)
         member, pending = self.members.row(node), self.open.get(record.key)
         if member is None or pending is None or pending.knowing is None:
             return []
@@ -413,6 +449,9 @@ class ReplicationBacklog:
         needed = copies or self.ctx.min_copies(record)
         if len(receipts) < needed:
             return False
+        if record.key in self.open and self.awaited_holders(self.open[record.key]):
+            self._awaiting_holders[record.digest] = None  # time alone may end the wait
+            return False
         receipts = self.counting(receipts)
         lasting = [candidate for candidate in receipts.values() if not candidate.ephemeral]
         is_spread = len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed)
@@ -440,6 +479,8 @@ class ReplicationBacklog:
 
     def tick(self) -> None:
         """Recount the next batch of receipts, and fail the waiting requests whose deadline has passed."""
+        self._uncounted |= self._awaiting_holders
+        self._awaiting_holders = {}
         self._recount_some()
         for waits in list(self._waits.values()):
             for wait in list(waits.values()):
@@ -466,6 +507,8 @@ class ReplicationBacklog:
             )
         if pending.asked:
             return Reason(Code.IN_PROGRESS, f"being sent to {', '.join(sorted(pending.asked))}")
+        if self.awaited_holders(pending):
+            return HOLDERS_SILENT
         if pending.receipts and not self.candidates_of(pending.record).survives_job(pending.receipts.values()):
             return ONLY_HOSTS
         return pending.last_refusal() if pending.refused else QUEUED

@@ -3,7 +3,18 @@
 from __future__ import annotations
 
 from protocol.clock import stamp_ms
-from protocol.composites import EPOCH_RECORDS_MAX, position_of, retired_epoch, retirement_name, retirement_of
+from protocol.composites import (
+    EPOCH_RECORDS_MAX,
+    Position,
+    index_name,
+    is_index,
+    needs_of,
+    part_name,
+    position_of,
+    retired_epoch,
+    retirement_name,
+    retirement_of,
+)
 from protocol.context import Context
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.values import Record
@@ -27,6 +38,24 @@ class Retirements:
         if retirement.through is None:
             return retirement.author == record.origin
         return self._last_index(stream, epoch) <= retirement.through
+
+    def has_dropped_parts(self, index: Record) -> bool:
+        """Whether this node has dropped a part that an index needs, under a retirement that did not know the index.
+
+        The part's record returns with the next comparison of manifests, which also delivers this node's retraction.
+        """
+        if not is_index(index.name):
+            return False
+        stream, (epoch, number) = called(index.name), position_of(index.name)
+        retirement = retirement_of(self.ctx.current(retirement_name(stream, epoch)))
+        if retirement is None or retirement.through is None or retirement.through >= number:
+            return False
+        listed = (Position(epoch, need) for need in needs_of(index) or () if retirement.lists(need))
+        return not all(self._keeps(stream, position) for position in listed)
+
+    def _keeps(self, stream: str, position: Position) -> bool:
+        record = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
+        return record is not None and not self.covers(record)
 
     def is_committing(self, name: str) -> bool:
         """Whether the newest retirement of a part's or an index's epoch is not on disk yet, and so may be discarded."""

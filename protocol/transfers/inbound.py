@@ -179,6 +179,8 @@ class Inbound:
             return m.LEAVING
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
             return refusal
+        if self.policy.retirements.has_dropped_parts(record):  # the sender must first learn which copies are gone
+            return m.BUSY
         if self.members.is_store_failing:  # its files may be gone, and the sender may delete its own after HAVE
             return self._disk_failure()
         if self.policy.can_acknowledge(record) and not unproven:

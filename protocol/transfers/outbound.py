@@ -7,7 +7,7 @@ delays them. After a refusal or failure, the next eligible store is tried at onc
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, islice
 
@@ -116,9 +116,10 @@ class Outbound:
 
     def plan(self, pending: PendingReplication) -> None:
         """Choose peers for the copies that an artifact still lacks, and queue an offer to each."""
+        self._ask_holders(pending, self.backlog.awaited_holders(pending))  # an evacuation needs their answers too
         if self.held:
             return
-        self._ask_holders(pending)
+        self._ask_holders(pending, pending.stated)
         now = self.ctx.now_ms
         copies = pending.copies or self.ctx.min_copies(pending.record)
         candidates = self.backlog.candidates_of(pending.record)
@@ -140,9 +141,9 @@ class Outbound:
         if awaited or not pending.asked:
             self._unplanned[pending.record.key] = None
 
-    def _ask_holders(self, pending: PendingReplication) -> None:
-        """Queue offers to the nodes that already store the same content, which need only acknowledge the record."""
-        for node in pending.stated:
+    def _ask_holders(self, pending: PendingReplication, holders: Iterable[NodeId]) -> None:
+        """Queue offers to nodes that must acknowledge the record: they store its content, or parts that it needs."""
+        for node in holders:
             waits = node in pending.asked or pending.refused.get(node, (0, ""))[0] > self.ctx.now_ms
             if node in self.members.alive and not waits and not self._bars(node, [pending.record]):
                 self._queue(pending, node)
@@ -369,6 +370,8 @@ class Outbound:
         for record, refusal, missing in zip(offer.records, take.refused, take.missing, strict=True):
             if refusal == HAVE:
                 self.backlog.on_have(peer, record)
+            elif refusal and refusal != BUSY:
+                self.backlog.on_answer(peer, record)
             if refusal:
                 self._refused(peer, record, refusal, final=True)
             else:

@@ -45,6 +45,7 @@ class SnapshotRules:
         self.oracle = oracle
         self.snapshots: dict[str, TrueSnapshot] = {}  # by the name of the index
         self.digests: set[Digest] = set()  # of all parts and indexes
+        self._deleted_on: dict[Digest, set[StoreDisk]] = {}  # the holders on which a user deleted a part's stream
 
     # --- what writers and users do ---
 
@@ -53,14 +54,17 @@ class SnapshotRules:
         self.digests.update(digests)
 
     def reported_durable(self, index: Record) -> None:
-        """Check that every part has its copies now, or had them until a fault that the writer may not know of."""
+        """Check that every part has its copies now, or had them until a fault that the writer may not know of.
+
+        A user who deletes the stream on a holder destroys that holder's copy like a fault.
+        """
         snapshot, oracle = self.snapshots[index.name], self.oracle
-        if snapshot.promised or snapshot.released or self._was_taken_over(snapshot):
+        if snapshot.promised or snapshot.released:
             return
         snapshot.promised, own = True, oracle.stores[snapshot.writer]
         for digest in snapshot.digests:
             holders = {store for store in oracle.distinct_stores() if store is not own and store.holds(digest)}
-            count = len(holders | self._destroyed(digest) - {own})
+            count = len((holders | self._destroyed(digest) | self._deleted_on.get(digest, set())) - {own})
             if count < oracle.needed(index) and not self._is_backed_up(digest):
                 oracle.violation(f"{snapshot.writer} reported {index.name} as durable, and a part has {count} copies")
 
@@ -71,12 +75,14 @@ class SnapshotRules:
             snapshot.released |= is_replaced and distance >= keep
             is_replaced = is_replaced or self._was_replicated(snapshot, head)
 
-    def deleting(self, stream: str, disk: LocalDisk) -> None:
+    def deleting(self, stream: str, disk: LocalDisk, store: StoreDisk) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""
         last: dict[str, int] = {}
         for name in (name for name in disk.catalog.tables.names if is_composite(name) and called(name) == stream):
             epoch, number = position_of(name)
             last[epoch] = max(number, last.get(epoch, -1))
+            for digest in filter(store.holds, (record.digest for record in disk.catalog.versions(name))):
+                self._deleted_on.setdefault(digest, set()).add(store)
         for snapshot in self.snapshots.values():
             snapshot.released |= snapshot.position.number <= last.get(snapshot.position.epoch, -1)
 
@@ -93,15 +99,6 @@ class SnapshotRules:
 
     def _destroyed(self, digest: Digest) -> set[StoreDisk]:
         return {store for _, store in self.oracle.destroyed.get(digest, ())}
-
-    def _was_taken_over(self, snapshot: TrueSnapshot) -> bool:
-        """Whether a node that had not heard of a snapshot has pruned or deleted its epoch.
-
-        The holders on that node's side of a partition may then have deleted parts. The writer adds those again.
-        """
-        epoch, number = snapshot.position
-        stated = self.oracle.by_name.get(retirement_name(called(snapshot.name), epoch), {}).values()
-        return any(r.through is not None and r.through < number for r in filter(None, map(retirement_of, stated)))
 
     # --- checks ---
 
@@ -128,7 +125,6 @@ class SnapshotRules:
         for digest in snapshot.digests:
             beyond = len(self._destroyed(digest)) >= oracle.needed(index) or digest in oracle.lost_backups
             snapshot.released |= beyond and not oracle.elsewhere(digest)
-        snapshot.released |= self._was_taken_over(snapshot)
         return snapshot.released
 
     def judge(self, living: dict[NodeId, LocalDisk]) -> None:

@@ -113,7 +113,7 @@ class StreamWriters:
 
     def _delete(self, stream: str) -> None:
         for node in self.random.sample(ready := self._ready(), min(1, len(ready))):
-            self.rules.deleting(stream, node.disk)
+            self.rules.deleting(stream, node.disk, node.store)
             node.count_hit("stream_deleted")
             run_program(node, declare(pruning.delete_stream(node.core.streams, stream)))
 

@@ -12,6 +12,7 @@ SEEDS = (
     *range(1, 9),
     46,  # a snapshot stops being durable before its writer prunes
     67,  # a holder is restored from an old image, and its retraction is still on the way to the origin
+    107,  # the holders on the other side of a partition delete parts that a writer still lists
     201,  # a node restarts twice with WAL entries whose files were lost with its root
     310,  # a writer rejoins after months with snapshots that were pruned meanwhile
     378,  # a deletion overlaps with the last snapshot, so that the writer ends in an empty epoch
