@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from node.watch.access import Access
+from node.watch.attempts import recording
 from node.watch.capture import Settings
 from node.watch.parts import Parts
 from node.watch.snapshotter import Snapshotter, Update
@@ -60,11 +62,16 @@ class Watched:
     def paths(self) -> set[str]:
         return {entry.path for entry in self.listing.below() if entry.type != "d"}
 
+    def attempt(self) -> AbstractContextManager[None]:
+        """Count what is written to `top` in this context as the work of `spore run`."""
+        return recording(self.top.parent, "run", self.top)
+
     def restore(self, target: Path, **options: Any) -> Restored:
         """Run the real workflow, with these snapshots in place of the agent's."""
 
         def blocks(source: Source, part: Part | None) -> Iterator[bytes]:
             self.read += [part] if part else []
+            source.continuing_directories[str(self.top)] = 0
             content = self.parts[part.digest] if part else self.indexes[int(source.snapshot)]
             yield from (content[at : at + 100_000] for at in range(0, len(content), 100_000))
 
@@ -72,4 +79,4 @@ class Watched:
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
         self.read = []
         with patch.object(Source, "blocks", blocks), patch.object(workflow._Job, "_ask", return_value=rows[::-1]):
-            return restore(Path(), "run", target, warn=self.warnings.append, **options)
+            return restore(self.top.parent, "run", target, warn=self.warnings.append, **options)

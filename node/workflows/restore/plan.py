@@ -6,22 +6,21 @@ The comparison descends only into real directories, so no symlink in the destina
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from node.watch.access import FILE_FLAGS, FOLDER_FLAGS
-from node.watch.checkpoints import NEVER_FINISHED, Found
+from node.watch.checkpoints import NEVER_FINISHED, is_log
 from node.watch.content import has_content
 from node.watch.exclusions import Scope, exclusion, scope_in
 from node.watch.scan import stamp_of
+from node.workflows.restore.local import LocalData
+from protocol.streams.local_files import Choice
 from storage.errors import FileChangingError
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import NAME_BYTES_MAX, Entry, decode
 from storage.snapshots.listing import Listing, joined
-
-_NUMBERED = re.compile(r"(.*?(?:checkpoint|ckpt|step|iter|iteration|epoch)s?[-_=]?)(\d{1,18})[^/]*")
 
 
 @dataclass(slots=True)
@@ -33,7 +32,8 @@ class Plan:
     aside: list[str] = field(default_factory=list)  # local data that is in the way
     extra: list[str] = field(default_factory=list)  # local data that the snapshot does not have
     touched: list[Entry] = field(default_factory=list)  # already there, but their mode or time may differ
-    kept: list[str] = field(default_factory=list)  # local data that is newer than the snapshot
+    kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
+    backdated: list[str] = field(default_factory=list)  # kept checkpoints that must look older than the snapshot's
     related: bool = False  # the destination and the snapshot have a name in common
 
 
@@ -57,29 +57,19 @@ def rename_unfinished(listing: Listing) -> list[str]:
 class Planner:
     """Plans the restore of a listing into `root`. `own` has the agent's directories, relative to `root`.
 
-    With `keep_newer`, local files stay unless the snapshot has a later version. `checkpoints` are then the local ones:
-    a whole checkpoint stays or is replaced as a unit, and a torn one is always replaced. If the run has moved on
-    since it wrote this directory, `stale_ns` is the snapshot's time: older files that it lacks were deleted elsewhere.
+    With `local`, that decides which local data stays. A checkpoint then stays or is replaced as a unit.
     """
 
-    def __init__(
-        self,
-        root: str,
-        listing: Listing,
-        own: Collection[str],
-        keep_newer: bool,
-        checkpoints: Collection[Found],
-        stale_ns: int,
-    ) -> None:
-        self._root, self._listing, self._own, self._keep_newer = root, listing, own, keep_newer
-        self._checkpoints = {found.path: found for found in checkpoints}
-        self._stale_ns, self._plan = stale_ns, Plan()
+    def __init__(self, root: str, listing: Listing, own: Collection[str], local: LocalData | None = None) -> None:
+        self._root, self._listing, self._own, self._local = root, listing, own, local
+        self._checkpoints = local.checkpoints if local else {}
+        self._plan = Plan()
 
     def plan(self) -> Plan:
         """Raises OSError."""
         stack: list[tuple[str, Scope, bool]] = [("", (), True)]
-        if (top := self._checkpoints.get("")) is not None:
-            if self._is_newer_checkpoint(top):
+        if self._local is not None and "" in self._checkpoints:
+            if self._local.choose("") is Choice.KEEP:
                 return Plan(kept=["."], related=True)
             stack = [("", (), False)]
         while stack:
@@ -87,24 +77,11 @@ class Planner:
             fd = os.open(os.path.join(self._root, folder), FOLDER_FLAGS)
             try:
                 scope = scope_in(outer, folder, fd)
-                below = self._compare(folder, fd, scope, may_keep and self._keep_newer)
+                below = self._compare(folder, fd, scope, may_keep)
             finally:
                 os.close(fd)
             stack += [(path, scope, may_keep and path not in self._checkpoints) for path in below]
         return self._plan
-
-    def _is_newer_checkpoint(self, found: Found) -> bool:
-        """Whether a local checkpoint is whole and was saved after those that the snapshot has in its place.
-
-        `cp` and `scp` give an old checkpoint a new time, so one with a lower number than the last save is not newer.
-        """
-        known = self._listing.index.checkpoints
-        if ours := _NUMBERED.fullmatch(found.path):
-            alike = (match for match in map(_NUMBERED.fullmatch, known) if match and match[1] == ours[1])
-            last = max(alike, key=lambda match: (known[match[0]], int(match[2])), default=ours)
-            if int(ours[2]) < int(last[2]):
-                return False
-        return found.whole and found.saved_ns > known.get(found.path, max(known.values(), default=0))
 
     def _compare(self, folder: str, fd: int, scope: Scope, may_keep: bool) -> list[str]:
         """Plan one directory that exists on both sides, and return the subdirectories that do."""
@@ -122,7 +99,7 @@ class Planner:
                 continue
             if entry is not None and not is_folder and not logs and _is_same(entry, status, name, fd):
                 plan.touched += [entry] * (entry.type == "f" and not _has_attributes(entry, status))
-            elif may_keep and self._is_newer(path, status, [os.lstat(log, dir_fd=fd) for log in logs], entry):
+            elif (may_keep or is_log(path)) and self._keeps(path, is_folder, [joined(folder, n) for n in logs], entry):
                 plan.kept.append(path)
             elif entry is None:
                 plan.extra.append(path)
@@ -142,26 +119,24 @@ class Planner:
             return True
         return any(each.startswith(f"{path}/") for each in self._own) or bool(exclusion(scope, path, is_folder, fd))
 
-    def _is_newer(self, path: str, status: os.stat_result, logs: list[os.stat_result], entry: Entry | None) -> bool:
-        if (found := self._checkpoints.get(path)) is not None:
-            return self._is_newer_checkpoint(found)
-        if stat.S_ISDIR(status.st_mode) and entry is not None and entry.type == "d":
+    def _keeps(self, path: str, is_folder: bool, sidecars: list[str], entry: Entry | None) -> bool:
+        """Whether local data stays. For a directory that does, this also plans the checkpoints in it."""
+        if self._local is None:
+            return False
+        if is_folder and entry is not None and entry.type == "d" and path not in self._checkpoints:
             return False  # its contents decide
-        if entry is None:
-            return not self._stale_ns or _has_changed_since(f"{self._root}/{path}", self._stale_ns)
-        return max(each.st_mtime_ns for each in (status, *logs)) > entry.mtime_ns
+        choice = self._local.choose(path, sidecars)
+        if choice is Choice.KEEP_AS_OLDER:
+            self._plan.backdated.append(path)
+        elif choice is Choice.KEEP and is_folder:
+            for inner in self._local.checkpoints_below(path):
+                if not self._keeps(inner, False, [], None):
+                    self._plan.extra.append(inner)
+        return choice is not Choice.SET_ASIDE
 
     def _create(self, entry: Entry) -> None:
         self._plan.moves.append(entry.path)
         self._plan.staged += [entry, *self._listing.below(entry.path)]
-
-
-def _has_changed_since(path: str, time_ns: int) -> bool:
-    """Whether a file, or anything in a directory, was written or moved there after a time."""
-    status = os.lstat(path)
-    tree = os.walk(path) if stat.S_ISDIR(status.st_mode) else ()
-    inside = (os.lstat(f"{folder}/{name}") for folder, folders, files in tree for name in (*folders, *files))
-    return status.st_ctime_ns > time_ns or any(each.st_ctime_ns > time_ns for each in inside)
 
 
 def _has_attributes(entry: Entry, status: os.stat_result) -> bool:

@@ -13,10 +13,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from node.host.atomic_files import fsync_folder
+from node.watch.attempts import files_in
 from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore.plan import Plan
 from node.workflows.restore.staging import set_attributes
 from storage.snapshots.entries import ASIDE, RESTORING
+
+BACKDATED_NS = 2 * 10**9  # some file systems round times to two seconds
 
 
 class Aside:
@@ -94,6 +97,17 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
     for entry in sorted((*plan.touched, *folders), key=lambda entry: entry.path, reverse=True):
         with suppress(PermissionError):  # another user's file with the right content
             set_attributes(f"{root}/{entry.path}", entry)
+
+
+def backdate(root: str, paths: Iterable[str], before_ns: int, aside: Aside) -> None:
+    """Date local checkpoints before a time, or move them aside if that is not permitted. Raises OSError."""
+    for path in paths:
+        try:
+            for file, status in files_in(f"{root}/{path}").items():
+                if status.st_mtime_ns >= before_ns:
+                    os.utime(file, ns=(status.st_atime_ns, before_ns - BACKDATED_NS), follow_symlinks=False)
+        except PermissionError:
+            aside.move([path])
 
 
 def _move(source: str, target: str) -> None:

@@ -24,6 +24,8 @@ class Source:
     snapshot: str
     agent_directories: list[str] = field(default_factory=list)  # known after `listing`
     superseded_directories: list[str] = field(default_factory=list)  # likewise; the stream has moved on from them
+    # likewise; those that wrote this snapshot or continue it, each with its inode at its last snapshot, or 0
+    continuing_directories: dict[str, int] = field(default_factory=dict)
 
     def blocks(self, part: Part | None) -> Generator[bytes, None, None]:
         """Yield the content of a part, or of the index."""
@@ -33,6 +35,7 @@ class Source:
             facts = client.receive()["answer"]
             self.agent_directories += facts.get("agent_directories", ())
             self.superseded_directories += facts.get("superseded_directories", ())
+            self.continuing_directories |= facts.get("continuing_directories", {})
             while (line := client.receive()).get("more"):
                 yield client.read_block(line["bytes"])
 

@@ -15,8 +15,9 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import moment
 from node.watch.checkpoints import checkpoints_in
+from node.workflows.restore.local import LocalData
 from node.workflows.restore.plan import Plan, Planner, rename_unfinished
-from node.workflows.restore.publication import Aside, private_folder, publish
+from node.workflows.restore.publication import Aside, backdate, private_folder, publish
 from node.workflows.restore.source import Source
 from node.workflows.restore.staging import FOLDER_MODES, Staging
 from protocol.errors import Code, code_of
@@ -48,7 +49,7 @@ class Restored:
     fell_back: bool = False
     set_aside: list[str] = field(default_factory=list)
     aside: str = ""  # the directory that they were moved to
-    kept: list[str] = field(default_factory=list)  # local data that is newer than the snapshot
+    kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
 
 
 def restore(
@@ -66,8 +67,8 @@ def restore(
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
-    `keep_newer`, so do newer files and newer whole checkpoints, and torn checkpoints are moved aside. The checkpoints
-    in `leave` stay as they are unless the snapshot has them.
+    `keep_newer`, `protocol.streams.local_files` decides what stays, and torn checkpoints are moved aside. The
+    checkpoints in `leave` stay as they are unless the snapshot has them.
 
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled.
     """
@@ -157,7 +158,7 @@ class _Job:
         for row in rows:
             try:
                 if row["available"]:
-                    restored = self._restore(row)
+                    restored = self._restore(row, rows[rows.index(row) + 1 :])
                     restored.fell_back = bool(troubles)
                     if troubles:
                         self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
@@ -173,7 +174,7 @@ class _Job:
         message = f"{troubles[0]}, and no older one can; start the nodes that hold it, or `spore adopt` a backup"
         raise CommandError(message, code=Code.UNAVAILABLE)
 
-    def _restore(self, row: Row) -> Restored:
+    def _restore(self, row: Row, earlier: list[Row]) -> Restored:
         source, work = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}"
         listing, aside = source.listing(), Aside(self.root)
         unfinished = rename_unfinished(listing)
@@ -182,14 +183,14 @@ class _Job:
         checkpoints = (
             [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
         )
-        is_stale = self.root in source.superseded_directories and not row["partial"]
-        stale_ns = int(row["time"] * 1e9) if is_stale else 0
-        plan = Planner(self.root, listing, own, self.keep_newer, checkpoints, stale_ns).plan()
+        local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
+        plan = Planner(self.root, listing, own, local).plan()
         torn = [found.path for found in checkpoints if found.path and not found.whole]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
         fetched_bytes = Staging(f"{work}/tree", source, listing.index).fill(plan.staged)
         Path(self.root, PUBLISHING).touch()
         publish(self.root, f"{work}/tree", plan, aside)
+        backdate(self.root, plan.backdated, min(listing.index.checkpoints.values(), default=0), aside)
         try:
             self._ask("restored", path=self.root, snapshot=row["snapshot"])
         except AgentResponseError as error:

@@ -11,6 +11,7 @@ from typing import Any
 
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
+from node.watch.attempts import later_checkpoint
 from node.watch.checkpoints import Found, checkpoints_in
 from node.workflows.restore import restore, set_aside_torn
 from protocol.errors import Code
@@ -98,6 +99,8 @@ class Resumption:
 
     def _has(self, checkpoint: str) -> bool:
         if (self.folder / PUBLISHING).exists():  # an interrupted restore left only a part of the directory
+            return False
+        if later_checkpoint(self.directory, self.name, self.folder) is not None:
             return False
         return any(found.whole and found.path == checkpoint for found in checkpoints_in(self.folder))
 

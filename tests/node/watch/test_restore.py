@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from node.workflows.restore import set_aside_torn
 from protocol.errors import Code
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.snapshots import Watched
-from tests.support.trees import contents, save_checkpoint, write
+from tests.support.trees import contents, safetensors, save_checkpoint, write
 
 
 @pytest.fixture
@@ -50,16 +51,43 @@ def test_an_unrelated_directory_is_not_emptied(watched: Watched, tmp_path: Path)
 
 def test_newer_local_work_stays_and_torn_checkpoints_do_not(watched: Watched) -> None:
     top, whole = watched.top, contents(watched.top / "checkpoint-5")
-    save_checkpoint(top, 6)
-    save_checkpoint(top, 7, finish=False)
-    write(top / "checkpoint-5/model.safetensors", "cut")
-    write(top / "config/a.yaml", "edited")
+    with watched.attempt():
+        save_checkpoint(top, 6)
+        save_checkpoint(top, 7, finish=False)
+        write(top / "checkpoint-5/model.safetensors", "cut")
+        write(top / "config/a.yaml", "edited")
     result = watched.restore(top, keep_newer=True)
     assert sorted(result.set_aside) == ["checkpoint-5/model.safetensors", "checkpoint-7"]
     assert sorted(result.kept) == ["checkpoint-6", "config/a.yaml"]
     assert contents(top / "checkpoint-5") == whole
     save_checkpoint(top, 8, finish=False)
     assert set_aside_torn(top) == ["checkpoint-8"]
+
+
+@pytest.mark.parametrize("hours", [-1, 1])
+def test_only_the_files_of_an_attempt_beat_the_snapshot_whatever_their_times(watched: Watched, hours: int) -> None:
+    top, when = watched.top, time.time() + hours * 3600
+    with watched.attempt():
+        os.utime(write(top / "table/new.parquet", "by the attempt"), (when, when))
+    time.sleep(0.02)  # file times are coarse
+    os.utime(write(top / "config/a.yaml", "by the set-up"), (when, when))
+    write(top / "checkpoint-5/model.safetensors", safetensors(b"the base model"))
+    result = watched.restore(top, keep_newer=True)
+    assert sorted(result.set_aside) == ["checkpoint-5/model.safetensors", "config/a.yaml"]
+    assert result.kept == ["table/new.parquet"]
+
+
+def test_a_new_machine_keeps_its_inputs_and_open_log_and_resumes_from_the_run(watched: Watched, tmp_path: Path) -> None:
+    write(watched.top / "train.log", "the first attempt")
+    write(watched.top / "model.safetensors", safetensors(b"trained"))
+    watched.snapshot()
+    back = tmp_path / "back"
+    teacher = write(back / "inputs/teacher.safetensors", safetensors(b"teacher"))
+    write(back / "old/last.safetensors", safetensors(b"another run"))
+    with (back / "train.log").open("w"):
+        result = watched.restore(back, keep_newer=True)
+    assert result.set_aside == ["old/last.safetensors"]
+    assert teacher.stat().st_mtime < (back / "model.safetensors").stat().st_mtime
 
 
 def test_an_interrupted_restore_shows_nothing_and_resumes(watched: Watched, tmp_path: Path) -> None:

@@ -1,0 +1,116 @@
+"""Records when `spore run` last used a directory, to tell the files of an attempt from those that came later.
+
+The record is a file in `attempts/` of the data directory. Its content is the attempt's start, and `spore run` keeps
+advancing its modification time and holds a lock on it. The end is thus known even if the machine lost power.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+
+from node.host.atomic_files import replace_file
+from node.watch.checkpoints import checkpoints_in, is_log
+from protocol.streams.local_files import Attempt, Write
+
+FOLDER = "attempts"
+TOUCH_SECONDS = 0.05  # a file from this last moment of a killed attempt counts as another program's
+RECORDS_MAX = 256  # as many as the registry has inactive directories
+
+
+def _record_of(directory: Path, name: str, folder: Path | str) -> Path:
+    key = os.fsencode(f"{name}\0{os.path.realpath(folder)}")
+    return directory / FOLDER / sha256(key).hexdigest()[:32]
+
+
+@contextmanager
+def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
+    """Record an attempt whose directory was restored. If the data directory is not writable, there is no record."""
+    record = _record_of(directory, name, folder)
+    with ExitStack() as stack:
+        with suppress(OSError):
+            record.parent.mkdir(exist_ok=True)
+            record.touch()
+            replace_file(record, b"%d" % record.stat().st_mtime_ns, mode=0o644)
+            file = stack.enter_context(record.open("rb"))
+            stack.enter_context(_touching(file.fileno()))
+            fcntl.flock(file, fcntl.LOCK_SH)
+            for old in sorted(record.parent.iterdir(), key=os.path.getmtime)[:-RECORDS_MAX]:
+                old.unlink()
+        yield
+
+
+@contextmanager
+def _touching(fd: int) -> Iterator[None]:
+    ended = threading.Event()
+
+    def touch() -> None:
+        has_ended = False
+        while not has_ended:
+            has_ended = ended.wait(TOUCH_SECONDS)
+            with suppress(OSError):
+                os.utime(fd)
+
+    thread = threading.Thread(target=touch, name="attempt", daemon=True)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals are for the main thread
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def last_attempt(directory: Path, name: str, folder: Path | str) -> Attempt | None:
+    """Return the last attempt in a directory, or None if it has no readable record."""
+    record = _record_of(directory, name, folder)
+    try:
+        return Attempt(int(record.read_bytes()), record.stat().st_mtime_ns)
+    except (OSError, ValueError):
+        return None
+
+
+def is_live(directory: Path, name: str, folder: Path | str) -> bool:
+    """Whether the `spore run` of a directory's last attempt still exists."""
+    try:
+        with _record_of(directory, name, folder).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def files_in(path: str) -> dict[str, os.stat_result]:
+    """Return the status of a file, or of everything below a directory but directories. Raises OSError."""
+    status = os.lstat(path)
+    if not stat.S_ISDIR(status.st_mode):
+        return {path: status}
+    paths = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
+    return {each: os.lstat(each) for each in paths}
+
+
+def write_of(status: os.stat_result) -> Write:
+    return Write(status.st_mtime_ns, status.st_ctime_ns)
+
+
+def later_checkpoint(directory: Path, name: str, folder: Path | str) -> str | None:
+    """Return a checkpoint that was written after a directory's last attempt had ended, if there is one."""
+    attempt = last_attempt(directory, name, folder)
+    if attempt is None:
+        return None
+    for found in checkpoints_in(Path(folder)):
+        with suppress(OSError):
+            files = files_in(os.path.join(folder, found.path))
+            if not all(attempt.covers(write_of(status)) for path, status in files.items() if not is_log(path)):
+                return found.path or "."
+    return None

@@ -1,0 +1,56 @@
+"""Ends the watch of an attempt that was killed together with its agent.
+
+Such a watch must store the attempt's last saves. It must not store what the machine's set-up copies into the directory
+afterwards, because that would become the run's newest snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.runtime.context import AgentContext
+from node.watch.registry import Registration
+from protocol.effects import Report
+from protocol.errors import Code
+
+if TYPE_CHECKING:
+    from node.watch.watch import Watch
+
+CHECK_SECONDS = 5.0  # a hung mount must not delay the agent's start for longer
+SNAPSHOT_SECONDS = 3600.0
+
+
+def has_attempt(context: AgentContext, registration: Registration) -> bool:
+    """Whether a live `spore run` uses a directory."""
+    from node.watch import attempts
+
+    return attempts.is_live(context.directory, registration.name, registration.path)
+
+
+def is_left_over(context: AgentContext, registration: Registration) -> bool:
+    return registration.is_attempt and not has_attempt(context, registration)
+
+
+async def was_overwritten(context: AgentContext, registration: Registration) -> bool:
+    """Whether another program has written a checkpoint since the attempt ended. Logs a warning if so."""
+    from node.watch import attempts
+    from node.watch.watch import in_thread
+
+    check = partial(attempts.later_checkpoint, context.directory, registration.name, registration.path)
+    try:
+        path = await asyncio.wait_for(in_thread(check), CHECK_SECONDS)
+    except TimeoutError:
+        return False
+    if path is not None:
+        why = f"{path} was written after the run {registration.name} had ended; `spore run` continues the run"
+        context.report(Report("warning", "watch_stalled", f"{registration.path} is no longer watched: {why}"))
+    return path is not None
+
+
+async def store_last_saves(context: AgentContext, watch: Watch) -> bool:
+    """Take a snapshot, and return whether it lacks nothing but checkpoints that nobody will complete."""
+    until = context.loop.time() + SNAPSHOT_SECONDS
+    behind = await watch.snapshot_now(until, {Code.QUEUED: until, Code.FILE_CHANGING: until})
+    return all(why.code is Code.CHECKPOINT_INCOMPLETE for why in behind.values())

@@ -1,0 +1,127 @@
+"""Decides between a run's snapshot and the local data that differs from it, before an attempt starts.
+
+No rule compares the modification times of two contents, because a copy or a wrong clock makes any file look new.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from protocol.steps import series_key, step_of
+
+_LATEST = re.compile(r"last|latest", re.IGNORECASE)
+
+
+class Choice(Enum):
+    KEEP = auto()
+    KEEP_AS_OLDER = auto()  # it stays, and is dated before the run's checkpoints so that no trainer resumes from it
+    SET_ASIDE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """The times of one local file."""
+
+    modified_ns: int
+    changed_ns: int  # its ctime, which no program can set
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """The period in which a directory's last attempt ran, by this machine's clock."""
+
+    began_ns: int
+    ended_ns: int
+
+    def covers(self, write: Write) -> bool:
+        """Whether a file has not been written since. A hard link or `chown` changes only its ctime."""
+        return write.changed_ns <= self.ended_ns or self.began_ns <= write.modified_ns <= self.ended_ns
+
+
+@dataclass(frozen=True, slots=True)
+class Directory:
+    """How the local directory relates to the snapshot."""
+
+    attempt: Attempt | None = None
+    continues: bool = False  # it wrote the snapshot, or was restored from it or from a descendant
+    is_superseded: bool = False  # it had the run before another directory continued it
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The snapshot that is restored."""
+
+    checkpoints: Collection[str] = ()
+    taken_ns: int = 0
+    is_partial: bool = False  # it lacks files that its writer had not read yet
+    went_back: bool = False  # see `went_back`
+
+
+@dataclass(frozen=True, slots=True)
+class Local:
+    """A file, a checkpoint or a whole directory that differs from the snapshot."""
+
+    path: str
+    writes: tuple[Write, ...]
+    is_listed: bool  # the snapshot has other content at this path
+
+
+def went_back(checkpoint: str, earlier: Iterable[str]) -> bool:
+    """Whether a run was once further than at `checkpoint`, as after a rollback."""
+    return _lead(checkpoint, earlier) < 0
+
+
+def is_own(local: Local, directory: Directory) -> bool:
+    """Whether this node wrote something in an attempt that began from the snapshot or a descendant."""
+    attempt = directory.attempt
+    return directory.continues and attempt is not None and all(map(attempt.covers, local.writes))
+
+
+def is_abandoned(local: Local, directory: Directory, snapshot: Snapshot) -> bool:
+    """Whether something is left from before the run moved on without it."""
+    if not directory.is_superseded:
+        return False
+    if directory.attempt is not None and all(map(directory.attempt.covers, local.writes)):
+        return True
+    return all(write.changed_ns <= snapshot.taken_ns for write in local.writes)
+
+
+def choose_file(local: Local, directory: Directory, snapshot: Snapshot) -> Choice:
+    """Decide about anything that is not a checkpoint."""
+    if local.is_listed:
+        return Choice.KEEP if is_own(local, directory) else Choice.SET_ASIDE
+    if is_abandoned(local, directory, snapshot) and not snapshot.is_partial:
+        return Choice.SET_ASIDE
+    return Choice.KEEP
+
+
+def choose_checkpoint(local: Local, directory: Directory, snapshot: Snapshot) -> Choice:
+    """Decide about a whole checkpoint."""
+    lead = _lead(local.path, snapshot.checkpoints)
+    if lead < 0:
+        return Choice.SET_ASIDE
+    if is_own(local, directory):
+        return Choice.KEEP
+    if local.is_listed or is_abandoned(local, directory, snapshot):
+        return Choice.SET_ASIDE
+    if not snapshot.checkpoints:
+        return Choice.KEEP
+    if lead > 0:
+        return Choice.SET_ASIDE if snapshot.went_back else Choice.KEEP
+    return Choice.SET_ASIDE if _invites_resuming(local.path) else Choice.KEEP_AS_OLDER
+
+
+def _lead(path: str, others: Iterable[str]) -> int:
+    """Return by how many steps a checkpoint is ahead of the others in its series, or 0 if that is unknown."""
+    step, series = step_of(path), series_key(path)
+    steps = [step_of(other) for other in others if series_key(other) == series]
+    known = [each for each in steps if each is not None]
+    return step - max(known) if step is not None and known else 0
+
+
+def _invites_resuming(path: str) -> bool:
+    """Whether a trainer may prefer a checkpoint for its name. A base model or a teacher has no such name."""
+    return step_of(path) is not None or _LATEST.search(path.rpartition("/")[2]) is not None
