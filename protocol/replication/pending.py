@@ -147,14 +147,14 @@ class ReplicationBacklog:
         if index.origin != self.ctx.node or not is_index(index.name) or is_shared(index):
             return None
         stream, epoch = called(index.name), position_of(index.name).epoch
-        groups: dict[Holders, None] = {}
+        distinct: dict[Holders, None] = {}
         for number in needs_of(index) or ():
             position = Position(epoch, number)
             part = self.ctx.current(part_name(stream, position)) or self.ctx.current(index_name(stream, position))
             copies = self.copies_of(part.digest) if part is not None else ()
             remote = sorted((held.node, held.store) for held in copies if held.store != self.ctx.store)
-            groups[tuple(remote)] = None
-        return PartHolders(tuple(groups), self.ctx.now_ms)
+            distinct[tuple(remote)] = None
+        return PartHolders(tuple(distinct), self.ctx.now_ms)
 
     def awaited_holders(self, pending: PendingReplication) -> list[NodeId]:
         """Return the holders of a new index's parts that must still answer an offer of it."""
