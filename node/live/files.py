@@ -41,7 +41,7 @@ class LiveFiles(LiveStreams):
 
     def __init__(self, context: AgentContext, streams: Streams) -> None:
         self._context, self._streams = context, streams
-        self.replicas = Replicas(context, streams)
+        self.replicas = Replicas(context)
         self._followers: dict[str, Follower] = {}
         self._tasks: dict[str, asyncio.Future[None]] = {}  # resolved when the path's follower has ended
         self._deciding: set[str] = set()

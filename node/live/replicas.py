@@ -13,11 +13,12 @@ from node.live.arrivals import Arrival, arriving, is_new_part
 from node.live.replica_files import ReplicaFiles
 from node.runtime.context import AgentContext
 from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, TICK_SECONDS, Assembler
-from node.streams.registry import Streams
+from node.streams.writer import ask_all
 from protocol.clock import age_ms
+from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
-from protocol.streams import live_retention
+from protocol.streams import live_expiry, pruning
 from protocol.values import Record, State
 from storage.errors import StoreError
 
@@ -31,9 +32,8 @@ PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in stagin
 class Replicas(Assembler):
     """Keeps a plain file of each large database and log whose parts this node holds."""
 
-    def __init__(self, context: AgentContext, streams: Streams) -> None:
+    def __init__(self, context: AgentContext) -> None:
         super().__init__(context)
-        self._streams = streams
         self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
 
     @cached_property
@@ -58,8 +58,8 @@ class Replicas(Assembler):
         snapshots = [index for index in core.streams.snapshots(stream) if marks.is_paged(index)]
         whole = core.ctx.current(stream)
         whole = whole if whole is not None and whole.state is State.LIVE else None
-        if snapshots and live_retention.has_expired(core.streams, snapshots[0]):
-            await self._streams.delete(stream)
+        if snapshots and await self._expire(snapshots[0]):
+            snapshots = []
         is_current = bool(snapshots) and (whole is None or whole.order < snapshots[0].order)
         if not (is_current and marks.LARGE_MARK in snapshots[0].meta and self._is_holder(snapshots)):
             if stream in self.files.notes and core.policy.receives_for_store():
@@ -77,6 +77,19 @@ class Replicas(Assembler):
             return min(seconds, WANTED_SECONDS if age_ms(snapshots[0].hlc, context.now_ms()) < 60_000 else HELD_SECONDS)
         interval = context.fleet.routing_for(context.node).auto_sync_interval_seconds
         return WANTED_SECONDS if core.policy.wants(snapshots[0]) else min(HELD_SECONDS, interval)
+
+    async def _expire(self, newest: Record) -> bool:
+        """Retire a stream on all nodes if it has expired. Return whether it has."""
+        context, view, stream = self._context, self._context.core.streams, called(newest.name)
+        await ask_all(context, live_expiry.state_time(view, newest))
+        if not live_expiry.has_expired(view, newest):
+            return False
+        if not context.core.retention.has_started() or context.ingestor.live.lags().get(stream):
+            return False  # the file may have changes that are in no durable snapshot
+        await ask_all(context, pruning.delete_stream(view, stream))
+        why = f"has not changed within expire_after of the kind {newest.kind}"
+        context.report(Report("info", "expired", f"{stream} {why}; all nodes delete its snapshots"))
+        return True
 
     async def _prepare(self, stream: str, whole: Record | None) -> float:
         """Build a stream's first file from the segments that are here. Return the seconds until the next attempt."""

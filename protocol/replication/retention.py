@@ -76,6 +76,10 @@ class Retention:
     def root_known(self) -> None:
         self._from_ms = 0
 
+    def has_started(self) -> bool:
+        """Whether the first scan of the root has finished, or has taken too long to wait for."""
+        return self.ctx.now_ms >= self._from_ms
+
     def on_record(self, record: Record) -> None:
         self.conflict_copies.on_record(record)
         if record.conflict_of:

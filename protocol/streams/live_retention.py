@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from protocol.clock import age_ms, stamp_ms
+from protocol.clock import stamp_ms
 from protocol.composites import needs_of, position_of
 from protocol.names import called
 from protocol.replication.lineage import NOTE
@@ -92,12 +92,3 @@ def replaced_version(view: StreamView, head: Record) -> Record | None:
         return None
     later = (index for index in view.snapshots(name)[:SUCCESSORS_TRIED] if index.order > whole.order)
     return whole if any(map(view.is_durable, later)) else None
-
-
-def has_expired(view: StreamView, newest: Record) -> bool:
-    """Whether a stream is deleted on all nodes, because its newest snapshot is older than `expire_after`."""
-    kind = view.ctx.fleet.kind(newest.kind)
-    if kind is None or kind.expire_after_seconds is None or not view.members.policies_agree():
-        return False
-    is_old = age_ms(newest.hlc, view.ctx.now_ms) > kind.expire_after_seconds * 1000
-    return is_old and not view.backlog.is_unsent(newest)

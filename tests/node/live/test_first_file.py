@@ -48,7 +48,7 @@ class Holder:
         self.context = SimpleNamespace(node="alpha", core=self.bench.core, fleet=self.bench.fleet, now_ms=lambda: NOW)
         self.context.blobstore, self.context.store = self.store, self.store.store
         self.context.ingestor = SimpleNamespace(stopping=False)
-        self.replicas = Replicas(cast(Any, self.context), cast(Any, None))
+        self.replicas = Replicas(cast(Any, self.context))
 
     def snapshot(self) -> list[Record]:
         """Return the records of the next snapshot, which alpha does not know yet."""

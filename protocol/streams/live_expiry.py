@@ -1,0 +1,76 @@
+"""Applies `expire_after` to the stream of a live database or log.
+
+Each node drops an expired version by itself, so a wrong clock or an outdated manifest costs one copy. A stream is
+retired by one node for all. That node therefore needs all rows of its peers, and another node's clock must agree.
+"""
+
+from __future__ import annotations
+
+from protocol.clock import written_ms
+from protocol.events import Declare
+from protocol.fleet import RESERVED_KIND
+from protocol.names import called
+from protocol.scope import is_guest
+from protocol.streams.marks import is_paged
+from protocol.streams.pruning import GRACE_MS
+from protocol.streams.view import StreamView
+from protocol.values import NodeId, Record
+
+CLOCKS = f"{RESERVED_KIND}/clock"  # `spore/clock/NODE`: the record's timestamp is a reading of that node's clock
+CLOCKS_MAX = 10_000  # read at once; few nodes ever state their time
+WITNESSES = 2  # so that each node finds one that is not itself
+
+
+def has_expired(view: StreamView, newest: Record) -> bool:
+    """Whether this node retires a whole stream. The writer's caller must also know that the file has not changed."""
+    deadline_ms = _passed_deadline_ms(view, newest)
+    if deadline_ms is None or not _is_responsible(view, newest.origin, deadline_ms):
+        return False
+    return view.backlog.is_alone or bool(_witnesses(view, deadline_ms) - {view.ctx.node})
+
+
+def state_time(view: StreamView, newest: Record) -> list[Declare]:
+    """Return the event that confirms to the other nodes that a stream's time is over, if they still need that."""
+    deadline_ms = _passed_deadline_ms(view, newest)
+    if deadline_ms is None or view.backlog.is_alone:
+        return []
+    witnesses = _witnesses(view, deadline_ms)
+    if len(witnesses) >= WITNESSES or view.ctx.node in witnesses:
+        return []
+    return [Declare(0, f"{CLOCKS}/{view.ctx.node}", ())]
+
+
+def _passed_deadline_ms(view: StreamView, newest: Record) -> int | None:
+    """Return when a stream expired by this node's clock, or None if it has not or this node cannot tell.
+
+    The age is that of its last record, which may be a part of a snapshot that is still being written.
+    """
+    stream, kind = called(newest.name), view.ctx.fleet.kind(newest.kind)
+    if kind is None or kind.expire_after_seconds is None:
+        return None
+    limit_ms = int(kind.expire_after_seconds * 1000)
+    if view.ctx.now_ms <= written_ms(newest.hlc) + limit_ms:
+        return None
+    if not (view.members.policies_agree() and view.is_up_to_date() and all(map(is_paged, view.snapshots(stream)))):
+        return None
+    if any(map(view.backlog.is_unsent, view.whole(newest) or [newest])):
+        return None
+    records = [record for epoch in view.epochs(stream).values() for record in epoch.records.values()]
+    deadline_ms = max(written_ms(record.hlc) for record in (newest, *records)) + limit_ms
+    return deadline_ms if view.ctx.now_ms > deadline_ms else None
+
+
+def _is_responsible(view: StreamView, writer: NodeId, deadline_ms: int) -> bool:
+    """Whether this node is the writer, which alone sees the file, or has waited `GRACE_MS` for an absent writer."""
+    if writer == view.ctx.node:
+        return True
+    row = view.members.row(writer)
+    if view.members.is_alive(writer) and not (row is not None and is_guest(row)):  # a guest is never up to date
+        return False
+    return view.ctx.now_ms > deadline_ms + GRACE_MS
+
+
+def _witnesses(view: StreamView, deadline_ms: int) -> set[NodeId]:
+    """Return the nodes whose clocks have shown a time after the deadline."""
+    readings = view.ctx.catalog.below(CLOCKS, CLOCKS_MAX)
+    return {reading.origin for reading in readings if written_ms(reading.hlc) > deadline_ms}
