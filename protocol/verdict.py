@@ -1,7 +1,8 @@
 """The verdict on whether a machine may be destroyed.
 
-`decide` is the only function that says yes. The command line, the client, the dashboard, `drain` and the agent's exit
-code all report its result. It fails closed: every field of `Evidence` defaults to "unknown", and unknown means no.
+`decide` is the only function that says yes. The command line, the client, the dashboard, `drain`, `spore run` and the
+agent's exit code all report its result. It fails closed: every field of `Evidence` defaults to "unknown", and unknown
+means no.
 """
 
 from __future__ import annotations
@@ -130,6 +131,19 @@ def decide(evidence: Evidence) -> Verdict:
         reasons.append(FILES_UNCHECKED)
     ephemeral_only = copies.ephemeral_only + sum(said.ephemeral_only for said in evidence.group.values())
     return Verdict(not reasons, tuple(obstacles), unprotected, ephemeral_only, reasons[0] if reasons else NO_REASON)
+
+
+def evidence_of_run(pending: Mapping[str, Reason], snapshot_trouble: Reason, has_failed: bool) -> Evidence:
+    """Return the evidence about a run's directory after its command has ended.
+
+    `pending` has the paths that the last snapshot lacks, and `snapshot_trouble` is "" if that snapshot is durable. A
+    command that failed or was killed may leave a torn checkpoint, which no process will complete.
+    """
+    excused = (Code.CHECKPOINT_INCOMPLETE,) if has_failed else ()
+    lacking = {path: why for path, why in pending.items() if why.code not in excused}
+    if snapshot_trouble:
+        lacking.setdefault("", snapshot_trouble)
+    return Evidence(CopyReport(complete=True), FileReport(complete=True, pending=lacking), store_trouble=NO_REASON)
 
 
 def _about(name: str, why: Reason) -> Reason:

@@ -10,13 +10,14 @@ from node.api import responses as r
 from node.api.handlers.backup import back_up_version
 from node.api.lookup import ask_core, newest_of
 from node.ipc.errors import ApiError
-from node.streams.writer import StreamError, ask_all
+from node.streams.writer import StreamError, wait_for_copies
 from node.watch.shares.registry import pause_after
 from protocol import events as e
 from protocol.errors import Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
+from protocol.streams.durability import Demand
 from protocol.values import Record
 
 
@@ -66,10 +67,9 @@ async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, unt
 
 
 async def _wait_for_snapshot(agent: Agent, index: Record, copies: int, domains: int, until_ms: int) -> r.Wait:
-    view, enough = agent.core.streams, agent.core.backlog.enough
-    lacking = [record for record in _whole(agent, index) if not enough(record, copies, domains)]
-    await ask_all(agent, (e.Await(0, record.name, copies, domains, until_ms) for record in lacking))
-    view.note_durable(index)
+    view = agent.core.streams
+    _whole(agent, index)
+    await wait_for_copies(agent, index, Demand(copies, domains), until_ms)
     return {
         "name": called(index.name),
         "digest": index.digest.hex(),

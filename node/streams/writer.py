@@ -14,11 +14,13 @@ from protocol import events as e
 from protocol.composites import Meta, Position, index_name
 from protocol.errors import Code, Reason, SporeError, code_in
 from protocol.names import called, check_name
+from protocol.streams.durability import CONFIGURED, Demand, is_durable, lacking
 from protocol.streams.writer import EpochWriter, KeepPolicy
 from protocol.values import Digest, Record
 from storage.blobstore.ingest import Accepted
 
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
+RECHECK_SECONDS = 0.05  # after a part has lost a copy during a wait
 EVENTS_AT_ONCE = 500  # about 30 ms of work for the event loop
 
 
@@ -113,18 +115,22 @@ def release(context: AgentContext, content: Accepted) -> None:
         context.spawn(asyncio.to_thread(context.blobstore.unlink, (place,)))
 
 
-async def wait_for_copies(context: AgentContext, index: Record, copies: int = 0, timeout_seconds: float = 0) -> None:
-    """Wait until a snapshot's index and all its parts have `copies` remote copies (0: as configured).
+async def wait_for_copies(context: AgentContext, index: Record, demand: Demand = CONFIGURED, until_ms: int = 0) -> None:
+    """Wait until a snapshot is durable.
 
-    Raises StreamError at the timeout (0: none), or if the snapshot has been retired. Pruning may retire a snapshot that
-    is not the newest while this waits.
+    Raises StreamError at the deadline (0: none), or if the snapshot has been retired. Pruning may retire a snapshot
+    that is not the newest while this waits, and a part that was durable first may lose a copy before the last one is.
     """
-    records = _whole(context, index)
-    deadline_ms = context.now_ms() + int(timeout_seconds * 1000) if timeout_seconds > 0 else 0
-    lacking = [record for record in records if not context.core.backlog.enough(record, copies, 0)]
-    await ask_all(context, (e.Await(0, record.name, copies, 0, deadline_ms) for record in lacking))
-    if lacking:
-        _whole(context, index)  # a part that was durable first may have been retired before the last one was
+    view = context.core.streams
+    while not is_durable(view, index, demand):
+        records = lacking(view, _whole(context, index), demand)
+        await ask_all(context, (e.Await(0, each.name, demand.copies, demand.domains, until_ms) for each in records))
+        if is_durable(view, index, demand):
+            return
+        if 0 < until_ms <= context.now_ms():
+            # Released clients recognize a timeout by the end of the message.
+            raise StreamError(Reason(Code.TIMEOUT, f"{called(index.name)} has too few copies; it stays accepted here"))
+        await asyncio.sleep(RECHECK_SECONDS)
 
 
 def _whole(context: AgentContext, index: Record) -> list[Record]:

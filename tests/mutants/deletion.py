@@ -388,10 +388,10 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         DELETION,
         "prunes a snapshot that wait reported as durable",
-        "node/api/waiting.py",
+        "protocol/streams/durability.py",
         "    view.note_durable(index)\n",
         "",
-        "-x tests/protocol/core/test_streams.py",
+        "-x tests/protocol/core/test_durability.py",
     ),
     Mutant(
         DELETION,

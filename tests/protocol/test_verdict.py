@@ -6,7 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, MemberVerdict, Shortfall, decide
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.verdict import (
+    CopyReport,
+    Evidence,
+    FileGroup,
+    FileReport,
+    MemberVerdict,
+    Shortfall,
+    decide,
+    evidence_of_run,
+)
 from tests.support.cores import record
 
 MODEL = record("model/models/best.pth", 1)
@@ -61,3 +71,13 @@ def test_a_yes_counts_the_ephemeral_only_artifacts_of_the_whole_group():
     copies, group = CopyReport(complete=True, ephemeral_only=2), {"gpu-2": MemberVerdict(True, "", 3)}
     verdict = decide(replace(PROVEN, copies=copies, group=group))
     assert (verdict.safe, verdict.ephemeral_only) == (True, 5)
+
+
+def test_a_run_is_safe_with_a_durable_snapshot_that_lacks_only_what_a_failed_command_has_torn():
+    torn = {"step-9": Reason(Code.CHECKPOINT_INCOMPLETE, "it is cut off")}
+    few = Reason(Code.UNDER_REPLICATED, "too few copies")
+    assert decide(evidence_of_run({}, NO_REASON, has_failed=False)).safe
+    assert decide(evidence_of_run(torn, NO_REASON, has_failed=True)).safe
+    assert decide(evidence_of_run(torn, few, has_failed=False)).why == "step-9: it is cut off"
+    assert decide(evidence_of_run(torn, few, has_failed=True)).why.code is Code.UNDER_REPLICATED
+    assert not decide(evidence_of_run({"log": Reason(Code.QUEUED, "it is being read")}, NO_REASON, True)).safe

@@ -29,6 +29,7 @@ from protocol.clock import modified_ns
 from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
+from protocol.streams.durability import is_durable
 from protocol.values import Holding, Record, stores_of
 from storage.manifest.queries import Listed, Queries, check_glob
 
@@ -98,7 +99,7 @@ class ListingHandler:
 
     def _is_durable(self, record: Record) -> bool:
         core = self.agent.core
-        return core.streams.is_durable(record) if is_composite(record.name) else core.backlog.enough(record, 0, 0)
+        return is_durable(core.streams, record) if is_composite(record.name) else core.backlog.enough(record, 0, 0)
 
     def _holder(self, holding: Holding) -> dict[str, str | int]:
         member = self.agent.manifest.member(holding.node)

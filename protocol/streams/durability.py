@@ -1,0 +1,46 @@
+"""Decides whether a snapshot may be reported as durable.
+
+Every command that waits for a snapshot or lists one asks `is_durable`. Without a `Demand`, the answer is the one that
+pruning uses. A writer keeps each snapshot that was reported here until a later one is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from protocol.streams.view import StreamView
+from protocol.values import Record, RecordKey
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """The protection that a caller asks for. 0 means as configured."""
+
+    copies: int = 0
+    domains: int = 0
+    backed_up: Collection[RecordKey] = ()  # verified in a bucket, if the caller accepts that like `spore safe`
+
+
+CONFIGURED = Demand()
+
+
+def lacking(view: StreamView, records: Iterable[Record], demand: Demand = CONFIGURED) -> list[Record]:
+    """Return the records that do not meet a demand. A bucket never replaces a stated number of copies."""
+    missing = []
+    for record in records:
+        is_in_bucket = record.key in demand.backed_up or view.backlog.is_backed_up(record)
+        if (demand.copies or not is_in_bucket) and not view.backlog.enough(record, demand.copies, demand.domains):
+            missing.append(record)
+    return missing
+
+
+def is_durable(view: StreamView, index: Record, demand: Demand = CONFIGURED) -> bool:
+    """Whether a snapshot is kept whole, and its index and all its parts meet a demand at this moment."""
+    if not (demand.copies or demand.domains or demand.backed_up):
+        return view.is_durable(index)
+    records = view.whole(index)
+    if records is None or lacking(view, records, demand):
+        return False
+    view.note_durable(index)
+    return True
