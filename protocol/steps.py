@@ -1,4 +1,4 @@
-"""Reads the training step from a checkpoint's path, and groups paths into series.
+"""Reads the training step from a checkpoint's path, groups paths into series, and chooses the newest checkpoint.
 
 Within a series, a higher step means more progress. Steps of different series cannot be compared, because one may
 count epochs and another batches. Thinning in a root uses `replication.series.series_of` instead, whose results every
@@ -8,6 +8,7 @@ release must agree on.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import lru_cache
 
 _MASK = "#"  # replaces a value that varies within a series
@@ -45,6 +46,12 @@ _PADDED = re.compile(r"0[0-9]{3,14}")  # LeRobot: `checkpoints/005000/pretrained
 _RUN_ID = re.compile(r"(?=.*[0-9][a-z])(?:[0-9a-z]{8}|[0-9a-f]{32})")
 _DIGITS = re.compile(r"[0-9]+")
 
+_LATEST = re.compile(r"last|latest")
+_ACCESSORY = re.compile(r"(?<![a-z])(?:optim|optimizer|scheduler|scaler|rng|replay|vecnormalize)(?![a-z])")
+_COMBINED = re.compile(r"[-_](?:and|with)[-_]")  # `model_and_optim`
+_MODEL = re.compile(r"model|weights|checkpoint|ckpt|last")
+_TRAINER_ENDINGS = (".ckpt", ".pt", ".pth", ".tar", ".keras", ".safetensors")
+
 
 def step_of(path: str) -> int | None:
     """Return the step in a checkpoint's name, or else in the name of a directory above it, such as `step_5/actor`."""
@@ -69,6 +76,33 @@ def series_key(path: str) -> str:
     """
     *parents, name = path.split("/")
     return "/".join([*map(_parent_key, parents), _parse(name)[1]])
+
+
+def newest_of(saved_ns: Mapping[str, int]) -> str | None:
+    """Return the checkpoint that a run continues from, given the save time of each whole one.
+
+    Within a series the step decides, because a copy has a new modification time. The time decides only between equal
+    steps, and between series whose names are equally suitable.
+    """
+    heads: dict[str, str] = {}
+    for path in sorted(saved_ns, key=lambda path: (step_of(path) or 0, saved_ns[path], path)):
+        heads[series_key(path)] = path
+    return max(heads.values(), key=lambda path: (_suitability(path), saved_ns[path], step_of(path) or 0), default=None)
+
+
+def _suitability(path: str) -> tuple[bool, ...]:
+    """Rank a name by how likely a run can continue from it. Each condition outweighs the later ones."""
+    name = path.rpartition("/")[2].lower()
+    names_a_model = bool(_MODEL.search(name))
+    is_accessory = bool(_ACCESSORY.search(name)) and not _COMBINED.search(name)
+    is_general_format = _ENDING.sub("", name) != name and not name.endswith(_TRAINER_ENDINGS)
+    return (
+        not is_accessory,  # `optimizer.pt` is saved after the model that it belongs to
+        "best" not in name,
+        names_a_model or not is_general_format,  # `state.pkl` beside `ckpt.pt` is the smaller part
+        step_of(path) is not None or bool(_LATEST.search(name)),  # the others may be exported models
+        not name.endswith(".safetensors"),  # it has only weights
+    )
 
 
 @lru_cache(maxsize=4096)  # each snapshot ranks all checkpoints of its directory again

@@ -15,23 +15,25 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from node.ingest.checkpoints.formats import CHECKED
+from node.ingest.checkpoints.containers import State, state_of
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.ingest.checkpoints.names import ROW_ENDINGS, SAVE_ENDINGS, is_log, may_be_save
 from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError, snapshot_database
 from node.ingest.stability import is_database
 from node.watch import content
 from node.watch.access import FILE_FLAGS, Access
-from node.watch.checkpoints import FILE_ENDINGS, file_damage, is_log, step_of
+from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.content import Content
 from node.watch.parts import Parts
 from node.watch.scan import stamp_of
 from protocol.errors import Code, Reason, reason_of
+from protocol.steps import step_of
 from storage.blobstore.leases import OpenState, writer_of
 from storage.errors import FileChangingError, NoSpaceError
 from storage.mounts import network_file_system
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
-from storage.snapshots.entries import HOLE, Entry
+from storage.snapshots.entries import HOLE, Entry, path_problem
 from storage.snapshots.listing import Listing
 from storage.snapshots.packs import PACKED_BYTES_MAX
 
@@ -41,12 +43,11 @@ OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unl
 BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file or live database is reread
 LIVE_SECONDS = 600.0  # such a file is polled until it has not changed for this long
 LINE_BYTES_MAX = 1 << 20
-ROW_ENDINGS = (".jsonl", ".csv", ".tsv")  # a partial last line would corrupt the row that a resumed run appends
-TORCH_ENDINGS = (".ckpt", ".pt", ".pth")  # `torch.save` overwrites a file in place
 INODES_MAX = 10_000  # large files whose inode is remembered
 
 OPEN = Reason(Code.FILE_IN_USE, "is open for writing")
 CHANGING = Reason(Code.FILE_CHANGING, "is still changing")
+CUT_OFF = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it is cut off")
 PACED = Reason(Code.QUEUED, "has changed since its last copy, and is copied periodically")
 
 
@@ -62,6 +63,18 @@ class Taken(NamedTuple):
     entry: Entry
     incomplete: bool = False  # a checkpoint file that its program never finished
     is_open: bool = False  # its writer may not have produced a consistent state
+    is_save: bool = False  # a whole checkpoint that is one file
+    is_doubtful: bool = False  # it was closed recently, and nothing shows that its writer was not killed
+    is_moved: bool = False  # the listed content, in other parts
+    copy_of: str = ""  # the unfinished file that this entry has, beside the entry with that file's last whole version
+
+
+class _Content(NamedTuple):
+    """What the format of a closed file says about it."""
+
+    is_save: bool = False
+    is_proven: bool = False
+    is_abandoned: bool = False  # it was cut off long ago
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +87,7 @@ class Settings:
     urgent: bool = False  # somebody waits for the snapshot, so nothing is paced
     stop: Callable[[], bool] = lambda: False
     incomplete_seconds: float = INCOMPLETE_SECONDS  # then a checkpoint that seems incomplete is stored as it is
+    is_supervised: bool = False  # `spore run` is running a command in the directory, and records unclosed files
 
 
 class Capture:
@@ -123,17 +137,17 @@ class Capture:
         return Taken(self._take_database(folder_fd, path, status, database_stamp))
 
     def _take_file(self, fd: int, path: str, status: os.stat_result, checked: bool) -> Taken:
-        old, mode, size = self._reusable(path), stat.S_IMODE(status.st_mode), status.st_size
-        is_alike = old is not None and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
+        old, index, size = self._reusable(path), self._listing.index, status.st_size
         if (
             old is not None
-            and is_alike
+            and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
             and (status.st_ctime_ns <= self._restored_ns or self._was_unlinked(old, status))
         ):
-            return Taken(old._replace(stamp=stamp_of(status), mode=mode), path in self._listing.index.incomplete)
+            entry = old._replace(stamp=stamp_of(status), mode=stat.S_IMODE(status.st_mode))
+            return Taken(entry, path in index.incomplete, is_save=path in index.checkpoints)
         age_ns, log = time.time_ns() - status.st_ctime_ns, is_log(path)
-        is_recent = age_ns < RECENT_NS or size > PACKED_BYTES_MAX or log or path in self.live
-        writer = writer_of(fd) if is_recent or path in self._open_since else OpenState.NONE
+        was_written = age_ns < RECENT_NS or path in self.live or path in self._open_since
+        writer = writer_of(fd) if was_written or size > PACKED_BYTES_MAX or log else OpenState.NONE
         is_open = writer is OpenState.PRESENT or (log and writer is OpenState.UNKNOWN and age_ns < RECENT_NS)
         if is_open:
             self._admit_open(fd, path, size, log)
@@ -143,9 +157,28 @@ class Capture:
             self._open_since.pop(path, None)
             if writer is OpenState.UNKNOWN and 0 <= age_ns < self.settings.settle_seconds * SECOND_NS:
                 raise Deferred(CHANGING, self.settings.settle_seconds - age_ns / SECOND_NS)
-        incomplete = not checked and path.endswith(CHECKED) and self._is_abandoned(path, status)
+        if log:
+            return Taken(self._store(fd, path, path, status, writer, is_open))
+        found = _Content() if checked or is_open else self._check_format(fd, path, status)
+        if (found.is_abandoned or is_open) and self._would_displace(fd, old, size, is_open):
+            copy = path + NEVER_FINISHED
+            if path_problem(copy):
+                raise Deferred(OPEN if is_open else CUT_OFF, 10.0)
+            return Taken(self._store(fd, path, copy, status, writer, is_open), is_open=is_open, copy_of=path)
+        entry = self._store(fd, path, path, status, writer, is_open)
+        is_save = found.is_save and not found.is_abandoned
+        return Taken(entry, found.is_abandoned, is_open, is_save, was_written and not (is_open or found.is_proven))
+
+    def _store(self, fd: int, path: str, name: str, status: os.stat_result, writer: OpenState, is_open: bool) -> Entry:
+        """Store the content of the file `path`, and return it as the entry `name`."""
+        old, size, log = self._reusable(name), status.st_size, is_log(path)
+        if old is not None and name != path and old.stamp == stamp_of(status):
+            return old
+        is_alike = old is not None and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
+        age_ns = time.time_ns() - status.st_ctime_ns
         if not is_open and 0 <= age_ns < TICK_NS:
             time.sleep((TICK_NS - age_ns) / SECOND_NS)  # a write in the same clock tick would not change the stamp
+        # A partial last line would corrupt the row that a resumed run appends.
         end = _end_of_rows(fd, size) if writer is OpenState.PRESENT and path.endswith(ROW_ENDINGS) else size
         text, extents = self._read(fd, path, status, end, old, is_alike)
         after = os.fstat(fd)
@@ -156,7 +189,17 @@ class Capture:
         stamp = 0 if end < size or (is_open and not log) or is_coarse else stamp_of(status)
         if stamp and size > PACKED_BYTES_MAX and not has_grown and after.st_nlink > status.st_nlink:
             stamp, self.linked[path] = stamp_of(after), after
-        return Taken(Entry(path, stamp, "f", mode, status.st_mtime_ns, text, extents), incomplete, is_open and not log)
+        return Entry(name, stamp, "f", stat.S_IMODE(status.st_mode), status.st_mtime_ns, text, extents)
+
+    def _is_finished(self, old: Entry | None) -> bool:
+        """Whether an entry has content that its program closed. The copy of an open file has no stamp."""
+        return old is not None and bool(old.stamp and old.size) and old.path not in self._listing.index.incomplete
+
+    def _would_displace(self, fd: int, old: Entry | None, size: int, is_open: bool) -> bool:
+        """Whether an unfinished file would take the place of a finished version, rather than add to it."""
+        if old is None or not self._is_finished(old) or is_database(fd):
+            return False
+        return not (is_open and size >= old.size and content.has_content(fd, old))
 
     def _was_unlinked(self, old: Entry, status: os.stat_result) -> bool:
         """Whether the agent's deletion of its hard link explains a new ctime, so that the file need not be reread."""
@@ -174,7 +217,7 @@ class Capture:
         now = time.monotonic()
         if not log and not is_database(fd):  # a database without a journal is between two transactions
             waited = now - self._open_since.setdefault(path, now)
-            if waited < OPEN_SECONDS or path.endswith(FILE_ENDINGS):
+            if waited < OPEN_SECONDS or path.endswith(SAVE_ENDINGS) or path in self._listing.index.checkpoints:
                 raise Deferred(OPEN, 1.0)
         self._pace(path, size, PACED if log or is_database(fd) else OPEN)
 
@@ -193,19 +236,29 @@ class Capture:
             self._inodes.clear()
             self.linked.clear()
 
-    def _is_abandoned(self, path: str, status: os.stat_result) -> bool:
-        """Whether a checkpoint file was cut off long ago. Raises Deferred if it is cut off and may yet be finished."""
-        damage = file_damage(Path(self._access.root, path), status.st_size)
+    def _check_format(self, fd: int, path: str, status: os.stat_result) -> _Content:
+        """Check a closed file that may be a save, or that replaces a finished version.
+
+        Raises Deferred if it is cut off, and either may yet be finished or would replace a whole save.
+        """
+        was_save, old = path in self._listing.index.checkpoints, self._listing.get(path)
+        is_named, replaces = may_be_save(path), self._is_finished(old)
+        if not (is_named or replaces or path.endswith(".bin")):
+            return _Content()
+        state = State.EMPTY if was_save and not status.st_size else state_of(fd, status.st_size, path)
+        is_save = is_named and (state is not None or path.endswith(SAVE_ENDINGS))
+        if state is None or not state.damage:
+            return _Content(is_save, is_proven=state is State.WHOLE)
         is_recent = max(0.0, time.time() - status.st_mtime) < self.settings.incomplete_seconds
-        if damage and (is_recent or path in self._listing.index.checkpoints):
-            raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {damage}"), 2.0)
-        return bool(damage)
+        if is_recent or was_save or (is_save and replaces):
+            raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {state.damage}"), 2.0)
+        return _Content(is_save, is_abandoned=True)
 
     def _read(self, fd: int, path: str, status: os.stat_result, end: int, old: Entry | None, alike: bool) -> Content:
         if old is not None and old.extents:
             if (alike or end == old.size <= PACKED_BYTES_MAX) and end == old.size and content.has_content(fd, old):
                 return old.text, old.extents
-            may_have_grown = end > old.size and not path.endswith(FILE_ENDINGS) and not _has_holes(old)
+            may_have_grown = end > old.size and not path.endswith(SAVE_ENDINGS) and not _has_holes(old)
             if may_have_grown and content.data_ranges(fd, status) == [(0, status.st_size)]:
                 grown = content.store_tail(self._parts, fd, old, content.worth_keeping(old.extents), end)
                 if grown is not None:
@@ -219,7 +272,9 @@ class Capture:
         if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         # A hard link does not protect a file from a program that rewrites it in place.
-        is_likely = old is not None or (path.endswith(TORCH_ENDINGS) and step_of(path) is None)
+        # Of the libraries that write saves, only safetensors replaces the file instead.
+        is_rewritten = may_be_save(path) and not path.endswith(".safetensors")
+        is_likely = old is not None or (is_rewritten and step_of(path) is None)
         in_place = is_likely and self._inodes.get(path, status.st_ino) == status.st_ino
         self._inodes[path] = status.st_ino
         copy_max_bytes = end if in_place else self.settings.copy_max_bytes

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 from array import array
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,39 +11,31 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from node.ingest.checkpoints.containers import state_of
 from node.ingest.checkpoints.contents import save_time_ns
-from node.ingest.checkpoints.formats import CHECKED, UNREADABLE, damage_of
-from node.ingest.checkpoints.frameworks import (
-    Checkpoint,
-    Framework,
-    IncompleteError,
-    framework_of,
-    whole,
-    will_be_renamed,
-)
-from node.ingest.open_logs import stays_open
-from node.watch.access import FILE_FLAGS, FOLDER_FLAGS
+from node.ingest.checkpoints.formats import UNREADABLE, DamagedError, opened
+from node.ingest.checkpoints.frameworks import Checkpoint, Framework, framework_of, will_be_renamed
+from node.ingest.checkpoints.inspection import examine, has_writer
+from node.ingest.checkpoints.matcher import NAMES_MAX
+from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save
+from node.watch.access import FOLDER_FLAGS
 from node.watch.exclusions import Scope, exclusion, scope_in
-from node.watch.namesakes import has_only_results, is_foreign
+from node.watch.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
+from protocol.steps import newest_of, step_of
 from storage.archive.tree import Tree, read_tree, with_link_targets
-from storage.blobstore.leases import OpenState, writer_of
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import joined
 
-NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
-RECENT_NS = 60 * 10**9  # a file that is this much older than the newest one is not checked for writers
-FILE_ENDINGS = (".ckpt", ".pt", ".pth", ".safetensors")  # of a checkpoint that is one file
-LOG_ENDINGS = (".csv", ".tsv", ".out", ".err", ".txt", ".stdout", ".stderr", ".wandb")
+__all__ = ["has_writer", "is_log", "step_of"]  # also imported from here
+
 TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
 
-_STEP = re.compile(r"(?:step|iter|iteration)s?[-_=]?(\d{1,18})|(\d{1,18})\D*$")
-
 
 class Found(NamedTuple):
-    """A checkpoint on disk. The step comes from its name and is only for display."""
+    """A checkpoint on disk. The step comes from its name."""
 
     path: str
     step: int | None
@@ -66,19 +57,14 @@ class Inspection:
     is_empty: bool
 
 
-def is_log(path: str) -> bool:
-    """Whether a file is useful while its program still appends to it."""
-    return path.endswith(LOG_ENDINGS) or stays_open(path)
-
-
-def step_of(path: str) -> int | None:
-    match = _STEP.search(path.rpartition("/")[2].removesuffix(".ckpt"))
-    return int(match[1] or match[2]) if match else None
-
-
-def file_damage(path: Path, size: int) -> str:
-    """Return why a file in a checkpoint format is incomplete, or "". Many programs write empty `.bin` files."""
-    return damage_of(path, size) if path.name.endswith(CHECKED) and (size or path.suffix != ".bin") else ""
+def is_cut_off(path: Path) -> bool:
+    """Whether a file has a known format, and was not written to its end."""
+    try:
+        with opened(path) as file:
+            state = state_of(file.fileno(), os.fstat(file.fileno()).st_size, path.name)
+    except DamagedError:
+        return False
+    return state is not None and bool(state.damage)
 
 
 def framework_at(root: str, folder: str) -> Framework | None:
@@ -105,34 +91,23 @@ def framework_at(root: str, folder: str) -> Framework | None:
 def inspect(folder: Path, framework: Framework) -> Inspection:
     """Check whether a checkpoint directory is whole. Raises OSError, also if an unreadable file leaves that open."""
     tree = _tree_of(folder)
-    stamps = _stamps(tree)
-    newest_ns = max((stamp[2] for stamp in stamps.values()), default=0)
-    recent = (path for path, (inode, _, mtime_ns) in stamps.items() if inode and mtime_ns > newest_ns - RECENT_NS)
-    writing = next((path for path in recent if has_writer(folder / path)), "")
+    stamps = _stamps(folder, tree)
     checkpoint = Checkpoint(folder, tree)
-    is_results = bool(framework.rules) and has_only_results(checkpoint)
-    lacks = f"a program is writing {writing}" if writing else _lacks(checkpoint, framework, is_results)
+    findings = examine(checkpoint, framework, stamps)
+    lacks = findings.open_file or findings.lacks
     if lacks.endswith(UNREADABLE):
         raise PermissionError(errno.EACCES, f"{lacks.removesuffix(UNREADABLE)}is not readable")
-    if not framework.rules:
-        lacks = "its name is temporary"
-    changed_ns = max(newest_ns, folder.lstat().st_mtime_ns)
-    marked, mark = framework.has_ended(checkpoint), hash(tuple(stamps.items()))
+    newest_ns = max((stamp[2] for stamp in stamps.values()), default=0)
     return Inspection(
-        lacks, bool(writing), marked, mark, save_time_ns(tree), changed_ns, is_results, not checkpoint.folders
+        lacks=lacks if framework.rules else "its name is temporary",
+        has_writer=bool(findings.open_file),
+        marked=findings.marked,
+        mark=hash(tuple(stamps.items())),
+        saved_ns=save_time_ns(tree),
+        changed_ns=max(newest_ns, folder.lstat().st_mtime_ns),
+        is_results=findings.is_results,
+        is_empty=not checkpoint.folders,
     )
-
-
-def _lacks(checkpoint: Checkpoint, framework: Framework, is_results: bool) -> str:
-    """Apply a framework's rules, or only those for all checkpoints if another program uses the framework's names."""
-    lacks = framework.lacks(checkpoint)
-    if not lacks or not (is_results or is_foreign(checkpoint)):
-        return lacks
-    try:
-        whole(checkpoint)
-    except IncompleteError as error:
-        return str(error) if str(error).isprintable() else lacks
-    return ""
 
 
 def _tree_of(folder: Path) -> Tree:
@@ -150,30 +125,31 @@ def _tree_of(folder: Path) -> Tree:
 
 def mark_of(folder: Path) -> int:
     """Return the `mark` that `inspect` would find now. Raises OSError."""
-    return hash(tuple(_stamps(_tree_of(folder)).items()))
+    return hash(tuple(_stamps(folder, _tree_of(folder)).items()))
 
 
-def _stamps(tree: Tree) -> dict[str, tuple[int, int, int]]:
+def _stamps(folder: Path, tree: Tree) -> dict[str, tuple[int, int, int]]:
     """Return the inode, size and mtime of everything but logs and live databases."""
     entries = tree.listing.entries
     live = {entry.path.rpartition("-")[0] for entry in entries if entry.path.endswith(SIDECARS)}
     live |= {base + suffix for base in live for suffix in SIDECARS}
-    return {e.path: tree.stamp(at) for at, e in enumerate(entries) if not is_log(e.path) and e.path not in live}
+    # A directory without a step in its name may be a run's, whose text files stay open until the run ends.
+    is_its_log = is_log if step_of(folder.name) is None else is_log_in_checkpoint
+    return {e.path: tree.stamp(at) for at, e in enumerate(entries) if not is_its_log(e.path) and e.path not in live}
 
 
-def has_writer(path: Path) -> bool:
-    try:
-        fd = os.open(path, FILE_FLAGS)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)  # another program holds a write lease
-    try:
-        return writer_of(fd) is OpenState.PRESENT
-    finally:
-        os.close(fd)
+def newest_checkpoint(directory: Path) -> Found | None:
+    """Return the whole checkpoint in a directory that a run continues from."""
+    whole = {found.path: found for found in checkpoints_in(directory) if found.whole}
+    newest = newest_of({path: found.saved_ns for path, found in whole.items()})
+    return None if newest is None else whole[newest]
 
 
 def checkpoints_in(directory: Path) -> list[Found]:
-    """List the checkpoint directories and files that a watch would protect, oldest first."""
+    """List the checkpoint directories and files that a watch would protect, in the order of their save times.
+
+    Any file that a killed command left unclosed is listed too, as a checkpoint that is not whole.
+    """
     root, found = os.path.realpath(directory), []
     stack: list[tuple[str, Scope]] = [("", ())]
     while stack:
@@ -185,6 +161,10 @@ def checkpoints_in(directory: Path) -> list[Found]:
                     found.append(Found(folder, step_of(folder), not state.lacks, state.saved_ns or state.changed_ns))
             elif not folder.endswith(NEVER_FINISHED):
                 stack += _list_folder(root, folder, outer, found)
+    unclosed = UnclosedFiles.read(root)
+    found = [each._replace(whole=False) if unclosed.tearing(each.path) else each for each in found]
+    covered = {path for each in found if not each.whole for path in unclosed.within(each.path)}
+    found += [Found(path, None, False, ns) for path, ns in unclosed.mtimes_ns.items() if path not in covered]
     return sorted(found, key=lambda each: (each.saved_ns, each.step or 0, each.path))
 
 
@@ -195,15 +175,27 @@ def _list_folder(root: str, folder: str, outer: Scope, found: list[Found]) -> li
         scope = scope_in(outer, folder, fd)
         for entry in list(os.scandir(fd)):
             path, is_folder = joined(folder, entry.name), entry.is_dir(follow_symlinks=False)
-            is_file = entry.name.endswith(FILE_ENDINGS) and entry.is_file(follow_symlinks=False)
+            is_file = may_be_save(path) and entry.is_file(follow_symlinks=False)
             if not (is_folder or is_file) or exclusion(scope, path, is_folder, fd):
                 continue
             if is_folder:
                 below.append((path, scope))
-            else:
-                status, full = entry.stat(follow_symlinks=False), Path(root, path)
-                if (damage := file_damage(full, status.st_size)) != UNREADABLE:
-                    found.append(Found(path, step_of(path), not damage and not has_writer(full), status.st_mtime_ns))
+            elif (save := _save_at(Path(root, path), path)) is not None:
+                found.append(save)
     finally:
         os.close(fd)
     return below
+
+
+def _save_at(full: Path, path: str) -> Found | None:
+    """Inspect a file that is named like a save. Return None if it is unreadable, or its content is not a save's."""
+    try:
+        with opened(full) as file:
+            status = os.fstat(file.fileno())
+            state = state_of(file.fileno(), status.st_size, path)
+    except DamagedError:
+        return None
+    if state is None and not path.endswith(SAVE_ENDINGS):
+        return None
+    is_whole = not (state and state.damage) and not has_writer(full)
+    return Found(path, step_of(path), is_whole, status.st_mtime_ns)

@@ -17,12 +17,15 @@ from pathlib import Path
 
 from node.ingest.checkpoints.frameworks import Framework
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.ingest.checkpoints.names import is_log, may_be_save
 from node.watch.access import Access
 from node.watch.capture import CHANGING, OPEN, SECOND_NS, Capture, Deferred, Settings, Taken
-from node.watch.checkpoints import FILE_ENDINGS, TRACKERS, Inspection, framework_at, inspect, is_log, mark_of
+from node.watch.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, framework_at, inspect, mark_of
 from node.watch.parts import Parts
 from node.watch.scan import Changes, FolderChanges, Hints, Scanner, unreadable
+from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.steps import newest_of
 from storage.snapshots.entries import PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
@@ -36,6 +39,7 @@ LINKS_MAX = 100  # named to the user
 
 QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
 NO_FILES = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it has no files")  # so nothing in it can be lost
+UNCLOSED = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: its program did not finish writing it")
 UNFINISHED = Reason(
     Code.IN_PROGRESS, f"is being restored; if that was interrupted, run `spore restore` again or delete {RESTORING}"
 )
@@ -71,6 +75,7 @@ class _Batch:
     checkpoint: str | None = None
     saved_ns: int = 0  # 0 for a checkpoint that was never finished
     is_results: bool = False  # it is only named like a checkpoint
+    closed_at: float = 0.0  # when it was read, if `spore run` may yet record one of its files as unclosed
 
 
 class _OutOfTime(Exception):
@@ -101,6 +106,8 @@ class Snapshotter:
         self._waiting: list[_Batch] = []  # for the open pack
         self._quiet: dict[str, tuple[int, float]] = {}  # each unsettled checkpoint's mark, and since when it has it
         self._missed: dict[str, float] = {}  # when each deleted checkpoint that is still listed was first missed
+        self._unclosed = UnclosedFiles({})
+        self._copied: set[str] = set()  # unfinished files whose content is listed as `NAME~incomplete`
         self._stranded_since = 0.0
         self._is_replaced = self._was_cleared = False  # by another directory in this update; since the last save
 
@@ -137,12 +144,28 @@ class Snapshotter:
         index, mode = self.listing.index, stat.S_IMODE(status.st_mode)
         self.listing.changed |= index.mode != mode
         index.mode, index.mtime_ns = mode, status.st_mtime_ns
-        newest = sorted(index.checkpoints.items(), key=lambda item: item[1])[-CHECKPOINTS_MAX:]
-        index.checkpoints = {path: saved_ns for path, saved_ns in newest if self._is_listed(path)}
+        self._mark_unclosed()
+        listed = {path: saved_ns for path, saved_ns in index.checkpoints.items() if self._is_listed(path)}
+        recent = sorted(listed, key=lambda path: listed[path])[-CHECKPOINTS_MAX:]
+        if len(listed) > CHECKPOINTS_MAX and (newest := newest_of(listed)) is not None and newest not in recent:
+            recent[0] = newest
+        index.checkpoints = {path: listed[path] for path in recent}
         index.incomplete = set(filter(self._is_listed, index.incomplete))
         self._update.trouble = self._update.trouble or self._trouble(status)  # a restore may have begun meanwhile
         if not self._update.trouble:
             self.identity, self.had_files = (status.st_dev, status.st_ino), False
+
+    def _mark_unclosed(self) -> None:
+        """Report the unclosed files, and mark those as incomplete that were listed before they were recorded."""
+        index, update = self.listing.index, self._update
+        for path, mtime_ns in self._unclosed.mtimes_ns.items():
+            entry = self.listing.get(path)
+            if entry is None or (entry.stamp and entry.mtime_ns != mtime_ns):
+                continue
+            update.defer(path, UNCLOSED, 10.0)
+            self.listing.changed |= path not in index.incomplete
+            index.incomplete.add(path)
+            index.checkpoints.pop(path, None)
 
     def _is_listed(self, path: str) -> bool:
         return not path or self.listing.get(path) is not None
@@ -150,14 +173,16 @@ class Snapshotter:
     def _run(self, hints: Hints, only_for_checkpoints: bool) -> None:
         update, began = self._update, time.monotonic()
         changes = self.scanner.scan(hints)
+        self._unclosed = UnclosedFiles.read(self._access.root)
+        self._hide_copies(changes)
         update.scan_seconds = time.monotonic() - began
         self._until = time.monotonic() + max(UPDATE_SECONDS, 10 * update.scan_seconds)
         for path, why in changes.unreadable.items():
             update.defer(path, why, 10.0)
         units, plain = self._grouped(changes)
         update.units = set(units)
-        names = (name for found in plain.values() for name in found.changed)
-        if only_for_checkpoints and not units and not any(name.endswith(FILE_ENDINGS) for name in names):
+        paths = (joined(folder, name) for folder, found in plain.items() for name in found.changed)
+        if only_for_checkpoints and not units and not any(map(may_be_save, paths)):
             self._queue(plain, ())
             return
         try:
@@ -169,6 +194,17 @@ class Snapshotter:
             self._waiting = []
             self.parts.drop_pack()
         self._check_lost()
+
+    def _hide_copies(self, changes: Changes) -> None:
+        """Keep the entries `NAME~incomplete`, which are not on disk, for as long as `NAME` is unfinished."""
+        for path in list(self._copied):
+            folder, _, name = path.rpartition("/")
+            found, copy = changes.folders.get(folder), name + NEVER_FINISHED
+            if not self._is_listed(path) or (found is not None and name not in found.changed):
+                self._copied.discard(path)
+            elif found is not None:
+                found.removed = [each for each in found.removed if each != copy]
+                found.changed = [each for each in found.changed if each != copy]  # an earlier restore created it
 
     def _queue(self, plain: dict[str, FolderChanges], units: Iterable[str], why: Reason = QUEUED) -> None:
         for path in (*units, *(folder for folder, found in plain.items() if found.changed or found.removed)):
@@ -235,11 +271,13 @@ class Snapshotter:
 
     def _take_file(self, folder_fd: int, path: str, database_stamp: int, beside_unready: bool) -> None:
         self._check_time()
+        if path in self._unclosed.mtimes_ns:
+            raise Deferred(UNCLOSED, 10.0)
         taken = self.capture.take(folder_fd, path, database_stamp)
         if beside_unready and (taken.entry.type == "l" or path.rpartition("/")[2] in TRACKERS):
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, "may name a checkpoint that is incomplete"), 2.0)
         batch = _Batch([taken])
-        if taken.incomplete or (taken.entry.type == "f" and path.endswith(FILE_ENDINGS)):
+        if taken.incomplete or taken.is_save:
             batch.checkpoint, batch.saved_ns = path, 0 if taken.incomplete else taken.entry.mtime_ns or 1
         self._stage(batch)
 
@@ -250,16 +288,21 @@ class Snapshotter:
         self._check_time()
         folder = Path(self._access.root, unit)
         before = inspect(folder, framework)
+        if torn := self._unclosed.tearing(unit):
+            raise Deferred(Reason(UNCLOSED.code, f"is incomplete: its program did not finish writing {torn!a}"), 10.0)
         changes = self.scanner.scan_tree(unit)
+        self._hide_copies(changes)
         if changes.unreadable:
             path, why = next(iter(changes.unreadable.items()))
             raise Deferred(Reason(why.code, f"{path} {why}"), 10.0)
         if unit and unit.rpartition("/")[0] not in self.listing.folders:
             raise Deferred(CHANGING, 0.05)
-        self._require_ready(unit, before, has_new_files=any(found.changed for found in changes.folders.values()))
-        batch = _Batch(
-            checkpoint=unit, saved_ns=0 if before.lacks else before.saved_ns or 1, is_results=before.is_results
-        )
+        has_new_files = any(found.changed for found in changes.folders.values())
+        self._require_ready(unit, before, has_new_files)
+        saved_ns = before.saved_ns or 1
+        if not has_new_files:  # a checkpoint that its trainer is deleting is not a new save
+            saved_ns = self.listing.index.checkpoints.get(unit, saved_ns)
+        batch = _Batch(checkpoint=unit, saved_ns=0 if before.lacks else saved_ns, is_results=before.is_results)
         for inside, found in changes.folders.items():
             batch.taken += [Taken(found.entry)] if found.entry is not None else []
             batch.removed += [joined(inside, name) for name in found.removed]
@@ -278,7 +321,9 @@ class Snapshotter:
 
         if self.capture.settings.stop():
             raise _OutOfTime
-        if database_stamp or is_log(path):
+        if path in self._unclosed.mtimes_ns:
+            self._update.defer(path, UNCLOSED, 10.0)
+        elif database_stamp or is_log(path):
             self._attempt(path, take)
         else:
             take()
@@ -312,7 +357,10 @@ class Snapshotter:
     # --- the listing ---
 
     def _stage(self, batch: _Batch) -> None:
-        if self._waiting or not all(self.parts.is_stored(taken.entry.extents) for taken in batch.taken):
+        if self.capture.settings.is_supervised and any(taken.is_doubtful for taken in batch.taken):
+            batch.closed_at = time.monotonic()
+        is_stored = all(self.parts.is_stored(taken.entry.extents) for taken in batch.taken)
+        if self._waiting or batch.closed_at or not is_stored:
             self._waiting.append(batch)
         else:
             self._apply(batch)
@@ -322,19 +370,22 @@ class Snapshotter:
     def _flush(self) -> None:
         self.parts.flush()
         waiting, self._waiting = self._waiting, []
+        if closed_at := max((batch.closed_at for batch in waiting), default=0.0):
+            time.sleep(max(0.0, closed_at + NOTICE_SECONDS - time.monotonic()))
+            self._unclosed = UnclosedFiles.read(self._access.root)
         for batch in waiting:
-            self._apply(batch)
+            paths = (taken.entry.path for taken in batch.taken) if batch.closed_at else ()
+            if torn := next((path for path in paths if path in self._unclosed.mtimes_ns), ""):
+                self._update.defer(torn if batch.checkpoint is None else batch.checkpoint, UNCLOSED, 0.1)
+            else:
+                self._apply(batch)
 
     def _apply(self, batch: _Batch) -> None:
         listing, index = self.listing, self.listing.index
         for path in batch.removed:
             listing.remove(path)
-        for entry, _, is_open in batch.taken:
-            listing.put(entry)
-            if is_open:
-                self._update.defer(entry.path, OPEN, self.capture.settings.live_seconds)
-            if entry.type == "l" and len(self.links_out) < LINKS_MAX and self._leads_out(entry.path):
-                self.links_out.add(entry.path)
+        for taken in batch.taken:
+            self._put(taken, is_checkpoint=taken.entry.path == batch.checkpoint)
         if batch.checkpoint is None:
             return
         path = batch.checkpoint
@@ -354,6 +405,22 @@ class Snapshotter:
             for inside in [each for each in index.checkpoints if each != path and _is_within(each, path)]:
                 del index.checkpoints[inside]
 
+    def _put(self, taken: Taken, is_checkpoint: bool) -> None:
+        listing, entry = self.listing, taken.entry
+        listing.put(entry)
+        if taken.is_open:
+            self._update.defer(taken.copy_of or entry.path, OPEN, self.capture.settings.live_seconds)
+        if entry.type == "l" and len(self.links_out) < LINKS_MAX and self._leads_out(entry.path):
+            self.links_out.add(entry.path)
+        if taken.copy_of:
+            self._copied.add(taken.copy_of)
+        elif entry.path in self._copied and not taken.is_moved:
+            self._copied.remove(entry.path)
+            listing.remove(entry.path + NEVER_FINISHED)
+        if entry.type != "d" and not (is_checkpoint or taken.is_moved):
+            listing.index.incomplete.discard(entry.path)
+            listing.index.checkpoints.pop(entry.path, None)
+
     def _leads_out(self, link: str) -> bool:
         root = Path(self._access.root)
         return not Path(os.path.realpath(root / link)).is_relative_to(root)
@@ -363,12 +430,14 @@ class Snapshotter:
         listing, checkpoints, now = self.listing, self.listing.index.checkpoints, time.monotonic()
         removed = set(paths)
         gone = {each for each in checkpoints if not removed.isdisjoint(with_parents(each))}
-        newest = max(checkpoints, key=lambda each: (checkpoints[each], each not in gone), default=None)
+        renamed = {checkpoints[each] for each in checkpoints.keys() - gone}  # a rename keeps the save time
+        candidates = {each: ns for each, ns in checkpoints.items() if each not in gone or ns not in renamed}
+        newest = newest_of(candidates) if gone else None
         self._missed = {newest: self._missed.get(newest, now)} if newest in gone else {}
         self._was_cleared = bool(self._missed) and (self._was_cleared or self._clears(paths))
         kept = ""
         if newest is not None and newest in gone:
-            is_saving = any(path in self._update.units or path.endswith(FILE_ENDINGS) for path in self._update.pending)
+            is_saving = any(path in self._update.units or may_be_save(path) for path in self._update.pending)
             wait = INCOMPLETE_SECONDS if len(gone) == len(checkpoints) and not self._was_cleared else ROTATION_SECONDS
             wait = 0 if self.capture.settings.urgent and wait == ROTATION_SECONDS else wait
             if is_saving or now < self._missed[newest] + wait:
@@ -416,7 +485,7 @@ class Snapshotter:
                     for entry in entries:
                         self._check_time()
                         if (moved := self.capture.relocate(fd, entry, leaving)) is not None:
-                            self._stage(_Batch([Taken(moved)]))
+                            self._stage(_Batch([Taken(moved, is_moved=True)]))
             except OSError:
                 continue  # the next scan reports it
         self._flush()

@@ -53,7 +53,7 @@ NAME_MUTANTS: tuple[Mutant, ...] = (
         NAMES,
         "a run's directory waits for its live database",
         "node/ingest/checkpoints/ingest.py",
-        "if self._has_live_files(path, paths, writing):",
+        "if self._has_live_files(path, paths, writing or log):",
         "if False:",
         "-x tests/node/ingest/test_whole_folders.py -k live_files",
     ),

@@ -7,7 +7,7 @@ from itertools import combinations
 
 import pytest
 
-from protocol.steps import series_key, step_of
+from protocol.steps import newest_of, series_key, step_of
 
 # Each row is one series, and no two rows are the same series.
 SERIES: list[dict[str, int | None]] = [
@@ -84,3 +84,26 @@ def test_any_name_has_a_key_and_a_step_that_fits_64_bits() -> None:
         path = "".join(rng.choices(pieces, k=rng.randint(0, 12)))
         assert 0 <= (step_of(path) or 0) < 2**63
         assert series_key(path).count("/") == path.count("/")
+
+
+@pytest.mark.parametrize(
+    ("oldest_first", "newest"),
+    [
+        ("step-1000.pt step-1100.pt step-800.pt step-900.pt", "step-1100.pt"),  # the order of `cp *`
+        ("version_0/epoch=9-step=900.ckpt version_1/epoch=0-step=10.ckpt", "version_0/epoch=9-step=900.ckpt"),
+        ("step=9.ckpt step=9-v1.ckpt", "step=9-v1.ckpt"),
+        ("stage1/checkpoint-900 stage2/checkpoint-10", "stage2/checkpoint-10"),
+        ("step-5.pt last.pt", "last.pt"),
+        ("last.pt step-5.pt", "step-5.pt"),
+        ("checkpoint-5 best-9.pt final model.safetensors", "checkpoint-5"),
+        ("ckpt.pt model.safetensors", "ckpt.pt"),
+        ("ckpt.pt state_5.pkl", "ckpt.pt"),
+        ("model_5.pt optimizer_5.pt", "model_5.pt"),
+        ("best.pt optimizer.pt", "best.pt"),
+        ("rl_model_500_steps.zip rl_model_replay_buffer_500_steps.pkl", "rl_model_500_steps.zip"),
+        ("state.pkl", "state.pkl"),
+        ("", None),
+    ],
+)
+def test_the_step_decides_within_a_series_and_the_name_and_time_between(oldest_first: str, newest: str | None) -> None:
+    assert newest_of({path: saved_ns for saved_ns, path in enumerate(oldest_first.split())}) == newest

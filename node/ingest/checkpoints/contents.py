@@ -1,34 +1,15 @@
-"""Framework-independent checks of a directory's files: open files, logs, symlinks and the time of the save."""
+"""Framework-independent checks of a directory's files: databases, symlinks and the time of the save."""
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Sequence
-from pathlib import Path
 
-from node.ingest.open_logs import stays_open
 from protocol.clock import modified_ns, saved_stamp
 from protocol.names import SQLITE_SIDECARS
 from protocol.values import SAVED, Record, State
 from storage.archive.tree import NO_FILE, Tree
-from storage.blobstore.leases import OpenState
-from storage.blobstore.leases import writer_of as open_by
 from storage.errors import LEFT_BEHIND
 from storage.portable.link_targets import WEIGHTS
-
-RECENT_SECONDS = 60.0  # older files are not checked for writers
-
-
-def _is_log(path: str) -> bool:
-    """Return whether a file is a log. A checkpoint's `.jsonl` files are not: they may be data that must be complete."""
-    return stays_open(path) and not path.endswith(".jsonl")
-
-
-def mark_without_logs(tree: Tree, settle_seconds: float) -> int:
-    """Hash the inode, size and mtime of all files but logs. Return 0 if one changed in the last `settle_seconds`."""
-    stamps = tuple(tree.stamp(index) for index, entry in enumerate(tree.listing.entries) if not _is_log(entry.path))
-    return hash(stamps) if all(mtime_ns / 1e9 <= time.time() - settle_seconds for *_, mtime_ns in stamps) else 0
 
 
 def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int], ...]:
@@ -71,29 +52,6 @@ def left_out_of(left_out: dict[str, str]) -> str:
     path, why = next(iter(left_out.items()))
     others = f", and {len(left_out) - 1} more" if len(left_out) > 1 else ""
     return f"is kept without {path[:80]!r}, which {why}{others}; copy what it needs into the folder"
-
-
-def open_file(folder: Path, tree: Tree, logs: bool) -> str:
-    """Return a message naming a file that is open for writing, or "". Checks only logs if `logs`, else only
-    non-logs.
-    """
-    recent_ns = time.time_ns() - int(RECENT_SECONDS * 1e9)
-    for index, entry in enumerate(tree.listing.entries):
-        recent = entry.type == "file" and tree.mtimes_ns[index] >= recent_ns
-        if recent and _is_log(entry.path) == logs and _is_open(tree.file_path(folder, entry.path)):
-            return f"a program is writing {entry.path}"
-    return ""
-
-
-def _is_open(path: Path) -> bool:
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)  # another program holds a write lease
-    try:
-        return open_by(fd) is OpenState.PRESENT
-    finally:
-        os.close(fd)
 
 
 def database_in(paths: list[str]) -> str:

@@ -13,21 +13,17 @@ import stat
 import struct
 import subprocess
 import sys
-import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
 from pathlib import Path
 from typing import Any
 
-from node.ingest.checkpoints import pickles
+from node.ingest.checkpoints import containers, pickles
 from protocol.errors import Code, SporeError
 
 PARSED_BYTES_MAX = 64 << 20  # for files read whole; a long run's trainer_state.json has about 10 MB
-SAFETENSORS_HEADER_MAX = 100_000_000  # safetensors/src/tensor.rs, MAX_HEADER_SIZE
-ZIP_END_BYTES = 22  # APPNOTE.TXT, 4.3.16
-CUT = "is cut off"
-GARBLED = "is garbled"
+GARBLED = containers.State.GARBLED.value
 UNREADABLE = "cannot be read"
 
 
@@ -62,56 +58,20 @@ def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
     return content
 
 
-def damage_of(path: Path, size: int, suffix: str = "") -> str:
-    """Return why a file is invalid or no longer `size` bytes long, or "" if it is intact or its format is unknown."""
-    check = _CHECKS.get(suffix or path.suffix)
-    if check is None:
-        return ""
+def damage_of(path: Path, size: int, name: str = "") -> str:
+    """Return why a file is invalid or no longer `size` bytes long, or "" if it is intact or its format is unknown.
+
+    `name` is that of the symlink through which the file was found, if any.
+    """
+    name = name or path.name
     try:
         with opened(path) as file:
-            if os.fstat(file.fileno()).st_size != size:
-                raise DamagedError("is being written")
-            check(file, size)
+            state = containers.state_of(file.fileno(), size, name)
+            if state is not None and os.fstat(file.fileno()).st_size != size:
+                return "is being written"
     except DamagedError as damage:
         return str(damage)
-    return ""
-
-
-def _check_safetensors(file: FileIO, size: int) -> None:
-    """Check that the last tensor ends the file. The first eight bytes give the length of the JSON header."""
-    length = int.from_bytes(file.read(8), "little")
-    if size < 8 or 8 + length > size:
-        raise DamagedError(CUT)
-    if length > SAFETENSORS_HEADER_MAX:
-        raise DamagedError(GARBLED)
-    tensors = parse_json(file.read(length))
-    tensors.pop("__metadata__", None)
-    try:
-        end = 8 + length + max((int(tensor["data_offsets"][1]) for tensor in tensors.values()), default=0)
-    except (TypeError, ValueError, KeyError, IndexError, OverflowError):
-        raise DamagedError(GARBLED) from None
-    if end != size:
-        raise DamagedError(CUT if end > size else "is longer than its header says")
-
-
-def _check_torch(file: FileIO, size: int) -> None:
-    """Check the end of a `torch.save` zip. Pickles (before torch 1.6) and other formats cannot be checked."""
-    if not size:
-        raise DamagedError("is empty")
-    if file.read(4) == b"PK\x03\x04":
-        file.seek(max(0, size - ZIP_END_BYTES))
-        if file.read(4) != b"PK\x05\x06" and not zipfile.is_zipfile(file):  # a zip comment moves the end record
-            raise DamagedError(CUT)
-
-
-_CHECKS: dict[str, Callable[[FileIO, int], None]] = {
-    ".safetensors": _check_safetensors,
-    ".pt": _check_torch,
-    ".pth": _check_torch,
-    ".ckpt": _check_torch,
-    ".bin": _check_torch,
-}
-CHECKED = tuple(_CHECKS)  # the extensions that `damage_of` knows
+    return state.damage if state is not None else ""
 
 
 def parse_json(content: bytes) -> dict[str, Any]:

@@ -17,8 +17,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from node.ingest.checkpoints.containers import ENDINGS
 from node.ingest.checkpoints.formats import (
-    CHECKED,
     DamagedError,
     damage_of,
     has_exit_record,
@@ -28,7 +28,9 @@ from node.ingest.checkpoints.formats import (
     read_shards,
     read_whole,
 )
+from node.ingest.checkpoints.names import may_be_save
 from protocol.errors import Code, SporeError
+from protocol.steps import step_of
 from storage.archive.tree import Tree
 from storage.portable.shares import PARTIAL
 
@@ -185,9 +187,12 @@ def _check_marks(checkpoint: Checkpoint) -> None:
 
 
 def _check_formats(checkpoint: Checkpoint) -> None:
+    """Check the files that are named like a save. The others may be thousands of chunks of raw data."""
     for entry in checkpoint.tree.listing.entries:
-        if entry.type == "file" and entry.path.endswith(CHECKED):
-            damage = damage_of(checkpoint.file(entry.path), entry.size, Path(entry.path).suffix)
+        if entry.type == "file" and (entry.path.endswith((*ENDINGS, ".bin")) or may_be_save(entry.path)):
+            damage = damage_of(checkpoint.file(entry.path), entry.size, entry.path)
+            if not entry.size and entry.path.endswith(".bin"):
+                damage = "is empty"
             if damage:
                 raise IncompleteError(f"{entry.path} {damage}")
 
@@ -329,9 +334,9 @@ def tracked(tracker: str) -> Rule:
 
 
 def _number(name: str) -> int:
-    """Return the step number at the end of a name, or -1 for a name like `release` or `best`."""
-    match = re.search(r"\d+$", name)
-    return int(match[0]) if match else -1
+    """Return the step in a name, or -1 for a name like `release` or `best`."""
+    step = step_of(name)
+    return -1 if step is None else step
 
 
 def run_ended(checkpoint: Checkpoint) -> None:

@@ -23,21 +23,14 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from node.ingest.checkpoints.contents import (
-    broken_link,
-    database_in,
-    left_out_of,
-    mark_without_logs,
-    open_file,
-    save_time_ns,
-    saved_before,
-)
+from node.ingest.checkpoints.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
 from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
+from node.ingest.checkpoints.inspection import examine, mark_without_logs
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.checkpoints.rotation import is_being_deleted
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
-from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far, stays_open
+from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
 from protocol.clock import modified_ns
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -355,16 +348,15 @@ class CheckpointIngestor:
         if framework is None and not temp_file and self._groups_others(path, names):
             return Inspection(tree, folders, grouping=True)
         lacks = "its name is temporary" if temp_file else broken
-        writing = open_file(folder, tree, logs=False)
-        if self._has_live_files(path, paths, writing):
+        checkpoint = Checkpoint(folder, tree)
+        findings = examine(checkpoint, framework)
+        writing, log, marked = findings.open_file, findings.open_log, findings.marked
+        if self._has_live_files(path, paths, writing or log):
             return Inspection(tree, folders, grouping=True)
         lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
-        lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "")
-        log, marked = open_file(folder, tree, logs=True), False
+        lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "") or findings.lacks
         if framework is not None:
-            checkpoint = Checkpoint(folder, tree)
-            lacks, marked = lacks or framework.lacks(checkpoint), framework.has_ended(checkpoint)
             is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
             lacks = "files were just removed from it" if is_rotated else lacks
         if lacks and not (writing or log) and (intact := self._damaged_copy_of(tree, versions)) is not None:
@@ -404,7 +396,7 @@ class CheckpointIngestor:
         if watcher is None or not watcher.matcher.is_among_files(path):
             return False
         is_run = framework_of(path.rpartition("/")[2], ()) is None
-        if database_in(paths) or (is_run and stays_open(writing)):
+        if database_in(paths) or (is_run and writing.endswith(".jsonl")):
             watcher.matcher.ingest_by_file(path)
             return True
         return False

@@ -10,16 +10,15 @@ whether a run can resume from a checkpoint.
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from protocol.steps import series_key, step_of
 from storage.archive.tree import Tree
 
 DELETION_SECONDS = 300  # files that remain this long after the last deletion are meant to stay
-_NUMBER = re.compile(r"\d+")
 
 
 def is_being_deleted(checkpoint: Path, tree: Tree) -> bool:
@@ -40,16 +39,12 @@ def is_being_deleted(checkpoint: Path, tree: Tree) -> bool:
 
 
 def _successors(checkpoint: Path) -> Iterator[str]:
-    """Yield the checkpoint's siblings that have the same name with higher numbers."""
-    words, numbers = _split(checkpoint.name)
-    for name in os.listdir(checkpoint.parent):
-        other_words, other_numbers = _split(name)
-        if other_words == words and other_numbers > numbers:
-            yield name
-
-
-def _split(name: str) -> tuple[list[str], list[int]]:
-    return _NUMBER.split(name), [int(number) for number in _NUMBER.findall(name)]
+    """Yield the checkpoint's siblings that are later steps of its series."""
+    series, step = series_key(checkpoint.name), step_of(checkpoint.name)
+    if step is not None:
+        for name in os.listdir(checkpoint.parent):
+            if series_key(name) == series and (step_of(name) or 0) > step:
+                yield name
 
 
 def _stats(folder: Path, paths: Iterable[str | Path]) -> Iterator[os.stat_result]:

@@ -1,4 +1,4 @@
-"""Reads the process tree from /proc, and chooses the processes that must receive a signal.
+"""Reads processes, their open files and their exit statuses from /proc, and chooses the recipients of a signal.
 
 A signal never goes to a whole process group: a trainer fails before it can save if its data loader's workers die first
 (torch/utils/data/_utils/signal_handling.py).
@@ -6,14 +6,19 @@ A signal never goes to a whole process group: a trainer fails before it can save
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
-from collections.abc import Iterator
+import struct
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
 DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python
+PF_EXITING = 0x4  # linux/sched.h
+PIDFD_GET_INFO, PIDFD_INFO_EXIT = 0xC040FF0B, 0x8  # linux/pidfd.h, from Linux 6.15
+_PIDFD_INFO = struct.Struct("Q52xi")  # the mask of valid fields, and the wait status
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +49,17 @@ class ProcessTree:
     def children(self, pid: int) -> list[Process]:
         return [process for process in self._by_pid.values() if process.parent == pid]
 
+    def descendants(self, pid: int, without_sessions: Collection[int]) -> list[Process]:
+        """Return the processes below `pid`, the nearest first."""
+        found: list[Process] = []
+        parents = {pid}
+        for _ in range(DEPTH_MAX):
+            level = [each for each in self._by_pid.values() if each.parent in parents]
+            level = [each for each in level if each.session not in without_sessions]
+            found += level
+            parents = {each.pid for each in level}
+        return found
+
     def handlers(self, pid: int, number: int, depth: int = DEPTH_MAX) -> list[int]:
         """Return the topmost processes at or below `pid` that catch a signal.
 
@@ -70,14 +86,48 @@ class ProcessTree:
         return [pid]
 
 
+def exit_status(pid: int, pidfd: int) -> int | None:
+    """Return the wait status of any process that has begun to exit. None if it still runs, or the status is gone."""
+    with suppress(OSError, IndexError):
+        fields = _stat_fields(pid)
+        return int(fields[49]) if int(fields[6]) & PF_EXITING else None
+    with suppress(OSError, ValueError):  # its parent has reaped it
+        mask, status = _PIDFD_INFO.unpack(fcntl.ioctl(pidfd, PIDFD_GET_INFO, _PIDFD_INFO.pack(PIDFD_INFO_EXIT, 0)))
+        return int(status) if mask & PIDFD_INFO_EXIT else None
+    return None
+
+
+def files_written_by(pid: int, paths: Collection[str]) -> dict[str, bool]:
+    """Return those of some absolute paths that a process has open for writing, and whether it appends to each."""
+    found = {}
+    with suppress(OSError):
+        for fd in os.listdir(f"/proc/{pid}/fd") if paths else ():
+            with suppress(OSError, IndexError):
+                path = os.readlink(f"/proc/{pid}/fd/{fd}")
+                if path in paths and (flags := _open_flags(pid, fd)) & os.O_ACCMODE != os.O_RDONLY:
+                    found[path] = bool(flags & os.O_APPEND)
+    return found
+
+
+def _open_flags(pid: int, fd: str) -> int:
+    with open(f"/proc/{pid}/fdinfo/{fd}", "rb") as file:
+        return int(file.read().partition(b"flags:")[2].split()[0], 8)
+
+
+def _stat_fields(pid: int) -> list[bytes]:
+    """Return /proc/PID/stat from its third field, because the second may contain anything; see proc_pid_stat(5)."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()
+
+
 def _running() -> Iterator[Process]:
-    """Parse /proc/PID/stat of each process that is not a zombie; see proc_pid_stat(5)."""
+    """Yield each process that is not a zombie."""
     try:
         names = os.listdir("/proc") if os.readlink("/proc/self") == str(os.getpid()) else []
     except OSError:
         return
     for name in filter(str.isdigit, names):
-        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()  # from the third field; the name may contain anything
+        with suppress(OSError, IndexError):
+            fields = _stat_fields(int(name))
             if fields[0] != b"Z":
                 yield Process(int(name), int(fields[1]), int(fields[3]), int(fields[31]))

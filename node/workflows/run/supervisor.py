@@ -17,8 +17,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 
+from node.workflows.run.kills import KillMonitor
 from node.workflows.run.processes import ProcessTree
 
 STOPPING = (SIGTERM, SIGINT, SIGHUP, SIGQUIT)
@@ -58,9 +60,14 @@ class Ending:
 
 
 class Supervisor:
-    """Supervises one command. Create it in the main thread, before other threads. It replaces the signal handlers."""
+    """Supervises one command. Create it in the main thread, before other threads. It replaces the signal handlers.
 
-    def __init__(self, notice_signal: int | None, say: Callable[[str], None]) -> None:
+    The files in `folder` that a kill leaves unfinished are recorded as unclosed.
+    """
+
+    def __init__(self, notice_signal: int | None, say: Callable[[str], None], folder: Path | None = None) -> None:
+        self._folder = folder
+        self._monitor: KillMonitor | None = None
         self.agents: set[int] = set()  # children that are agents, and so not part of the command
         self.stopping = False  # whether the command was asked to stop
         self._notice_signal, self._say = notice_signal, say
@@ -103,23 +110,30 @@ class Supervisor:
         signal.signal(SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the exit code
         with self.blocking():
             self._started = True
+            self._monitor = None if self._folder is None else KillMonitor(self._folder, self.agents)
             prepare, group = partial(_prepare_child, prctl), None if _has_terminal() else 0
             # The command inherits open descriptors as it would from a shell; ours are all closed on exec.
             child = subprocess.Popen(command, env=env, process_group=group, close_fds=False, preexec_fn=prepare)  # noqa: PLW1509
             self._pid, child.returncode = child.pid, 0  # `_reap` waits for it, not `Popen`
+            if self._monitor is not None:
+                self._monitor.add_child(child.pid)
             while self._code is None:
                 self._step(requested)
             preempted = (self.stopping or time.monotonic() < self._usr1_until) and not self._interrupted
             self._await_orphans(requested)
+            if self._monitor is not None:
+                self._monitor.finish(succeeded=not (self._code or preempted or self._interrupted))
         return Ending(self._code, preempted, self._interrupted)
 
     def _step(self, requested: Callable[[], StopRequest | None]) -> None:
         # With a timeout, CPython returns uninitialized data if Ctrl-Z suspends the process for longer than that.
         received = signal.sigtimedwait(self._awaited, 0)
-        if received is None:
-            time.sleep(POLL_SECONDS)
-        else:
+        if received is not None:
             self._on_signal(received.si_signo, by_terminal=received.si_code == SI_KERNEL)
+        elif self._monitor is not None:
+            self._monitor.wait(POLL_SECONDS)
+        else:
+            time.sleep(POLL_SECONDS)
         while self._caught:
             self._on_signal(self._caught.popleft(), by_terminal=False)
         if (request := requested()) != self._request:
@@ -166,6 +180,8 @@ class Supervisor:
         """Send the stop signal to the processes that have not had it, such as a trainer whose shell has just died."""
         if (number := self._stop_signal) is not None:
             recipients = {pid for root in self._roots(tree) for pid in tree.recipients(root, number)}
+            if self._monitor is not None and recipients - self._signalled:
+                self._monitor.before_stop()
             self._send(number, sorted(recipients - self._signalled))
             self._signalled |= recipients
 
@@ -198,6 +214,8 @@ class Supervisor:
     def _reap(self) -> None:
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if self._monitor is not None:
+                    self._monitor.reaped(*ended)
                 if ended[0] == self._pid and self._code is None:
                     code = os.waitstatus_to_exitcode(ended[1])
                     self._code = code if code >= 0 else 128 - code

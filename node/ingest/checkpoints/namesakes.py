@@ -1,6 +1,6 @@
 """Recognizes directories that are named like a framework's checkpoints, but that other programs wrote.
 
-The framework's rules would call them incomplete forever, so a run would leave them out and start again without them.
+The framework's rules would call them incomplete forever, so a run would start again without them.
 """
 
 from __future__ import annotations

@@ -1,0 +1,80 @@
+"""Tests which files `spore run` records as unclosed, with real processes and signals."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.watch.unclosed import UnclosedFiles
+from tests.support.paths import ROOT
+
+SUPERVISE = """
+import pathlib, sys
+from node.workflows.run.supervisor import Supervisor
+Supervisor(None, print, pathlib.Path.cwd()).run(sys.argv[1:], {"PATH": "/usr/bin:/bin"}, lambda: None)
+"""
+PRELUDE = """
+import os, pickle, signal, sqlite3, sys, time
+def begin(name, content=b"half", mode="wb"):
+    file = open(name, mode, 0)
+    file.write(content)
+    return file
+def stop():
+    os.kill(os.getppid(), signal.SIGTERM)
+    time.sleep(60)
+def raise_again():
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    os.kill(os.getpid(), signal.SIGTERM)
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def python(script: str) -> list[str]:
+    return [sys.executable, "-S", "-c", PRELUDE + script]
+
+
+CASES = {
+    "killed at once": (python("f = begin('a'); die()"), {"a"}),
+    "terminated": (python("os.mkdir('d'); time.sleep(0.3); f = begin('d/a'); stop()"), {"d/a"}),
+    "killed below a shell": (
+        ["sh", "-c", '"$@"; exit $?', "sh", *python("f = begin('a'); time.sleep(0.3); die()")],
+        {"a"},
+    ),
+    "closed before the next file": (["sh", "-c", "echo x > a; exec 3> b; echo x >&3; kill -9 $$"], {"b"}),
+    "closed before a failure": (["sh", "-c", "echo x > a; exit 1"], set()),
+    "saved by a handler": (
+        python("signal.signal(15, lambda *_: (begin('a').close(), os._exit(143))); stop()"),
+        set(),
+    ),
+    "saved by a handler that raises the signal again": (
+        python("signal.signal(15, lambda *_: (begin('a').close(), raise_again())); stop()"),
+        set(),
+    ),
+    "cut off by an exception": (python("begin('a', pickle.dumps([1] * 99)[:50]).close(); sys.exit(1)"), {"a"}),
+    "usable although open": (
+        python(
+            "db = sqlite3.connect('db'); db.execute('CREATE TABLE t(x)')\n"
+            "files = begin('a.log'), begin('stdout'), begin('p', pickle.dumps([1])), begin('rows', b'{}\\n{')\n"
+            "appended, half = begin('b', mode='ab'), begin('half'); stop()"
+        ),
+        {"half"},
+    ),
+    "succeeded after a worker's death": (
+        ["sh", "-c", '"$@"; sleep 0.1', "sh", *python("f = begin('a'); time.sleep(0.3); die()")],
+        set(),
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_file_is_unclosed_if_a_kill_closed_it(tmp_path: Path, case: str) -> None:
+    command, unclosed = CASES[case]
+    supervisor = [sys.executable, "-c", SUPERVISE, *command]
+    subprocess.run(
+        supervisor, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, check=True, timeout=120, start_new_session=True
+    )
+    assert set(UnclosedFiles.read(str(tmp_path)).mtimes_ns) == unclosed
