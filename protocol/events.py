@@ -140,6 +140,7 @@ class Declare:
     request: int
     name: str
     meta: tuple[tuple[str, str | int], ...] = ()
+    hlc: int = 0  # its timestamp, if the caller decides its rank; by default it outranks every known version
 
 
 @dataclass(frozen=True, slots=True)

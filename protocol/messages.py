@@ -343,6 +343,7 @@ WRONG_BYTES = "wrong bytes"  # part of a receipt's failure reason if the data di
 LEAVING = "leaving"  # the receiver is about to stop
 # Every release refuses an offer that does not fit on its disk with one of these phrases.
 NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
+OVER_QUOTA = "the guest token's quota is"  # how every release begins its refusal of a guest's offer
 
 # The wire format carries no error codes, so a peer's refusal is classified by the words that every release uses.
 _REFUSAL_CODES = (

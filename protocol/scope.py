@@ -32,6 +32,7 @@ _DATA = ("", f"{FOLDER_KIND}/", f"{PART_KIND}/", f"{INDEX_KIND}/")
 # A guest sees no control record that is not listed here. These describe the fleet, and every guest may read them.
 _PUBLIC = tuple(f"{RESERVED_KIND}/{word}/" for word in ("config", "folders", "older", "removed", "revoked"))
 _RETIRED, _BROADCAST, _PIN, _RENEWED = (f"{RESERVED_KIND}/{w}/" for w in ("retired", "broadcast", "pin", "renewed"))
+_HELD = f"{RESERVED_KIND}/held/"
 _RUNS = tuple(f"{RESERVED_KIND}/{word}/" for word in ("runs", "run-claims"))
 
 
@@ -158,7 +159,8 @@ class Access:
     def prefixes(self, write_only: bool = False) -> list[tuple[str, str]]:
         """Return sorted, disjoint name prefixes that cover all accessible records, each after its directory."""
         patterns = self.scope.write if write_only else (*self.scope.read, *self.scope.write)
-        controls = (_RETIRED, *_RUNS) if write_only else (_RETIRED, *_RUNS, _BROADCAST, f"{_PIN}{self.node}/", *_PUBLIC)
+        writable = (_RETIRED, _HELD, *_RUNS)
+        controls = writable if write_only else (*writable, _BROADCAST, f"{_PIN}{self.node}/", *_PUBLIC)
         found = {prefix: prefix.removesuffix("/") for prefix in controls}
         for name in (*BUILT_IN_KINDS, *(kind.name for kind in self.fleet.kinds)):
             kind = self.fleet.kind(name)
@@ -209,7 +211,9 @@ def _matches(globs: Iterable[str], path: str) -> bool:
 
 
 def _stream_of(name: str) -> str:
-    """Return the visible name that a retirement or a run's lease is about, or "" for another control record."""
+    """Return the visible name that a retirement, a hold or a lease is about, or "" for another control record."""
+    if name.startswith(_HELD):
+        return name.removeprefix(_HELD).rsplit("/", 2)[0]
     if name.startswith(_RETIRED):
         return name.removeprefix(_RETIRED).rpartition("/")[0]
     return next((name.removeprefix(prefix) for prefix in _RUNS if name.startswith(prefix)), "")

@@ -76,7 +76,7 @@ class StreamWriter:
     ) -> Record:
         """Commit a snapshot locally and return its index. Raises StreamError, MissingPartsError or TooManyPartsError.
 
-        `meta` is stored in the index's record, where every node can read it. It may have 700 bytes.
+        `meta` is stored in the index's record, where every node can read it. It may have 780 bytes.
         """
         try:
             needs = dict.fromkeys(needs)

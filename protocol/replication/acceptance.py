@@ -446,7 +446,12 @@ class Acceptance:
             self._refuse(event.request, refusal)
             return
         current = self.ctx.current(event.name)
-        hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0)
+        if not event.hlc:
+            hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0)
+        elif current is not None and current.origin == self.ctx.node:
+            hlc = max(event.hlc, current.hlc + 1)  # another write of ours may have begun since the caller looked
+        else:
+            hlc = event.hlc
         record = Record(event.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, meta=tuple(sorted(event.meta)))
         self._commit_bare(event.request, record)
 

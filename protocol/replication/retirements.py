@@ -16,6 +16,7 @@ from protocol.composites import (
     retirement_of,
 )
 from protocol.context import Context
+from protocol.holds import HELD, HOLDS_MAX, Hold, held_snapshot, hold_of
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.values import Record
 
@@ -26,9 +27,10 @@ class Retirements:
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
         self._last: tuple[tuple[str, str, int, int], int] | None = None  # the last result of `_last_index`
+        self._held: tuple[tuple[str, str, int, int], list[Hold]] | None = None  # the last result of `_active_holds`
 
     def covers(self, record: Record) -> bool:
-        """Whether this is a retired part or index, or a retirement that is no longer needed."""
+        """Whether this is a retired part or index, or a retirement or hold that is no longer needed."""
         if not is_composite(record.name):
             return self._is_outlived(record)
         stream, (epoch, number) = called(record.name), position_of(record.name)
@@ -36,8 +38,26 @@ class Retirements:
         if retirement is None or not retirement.lists(number):
             return False
         if retirement.through is None:
-            return retirement.author == record.origin
-        return self._last_index(stream, epoch) <= retirement.through
+            applies = retirement.author == record.origin
+        else:
+            applies = self._last_index(stream, epoch) <= retirement.through
+        return applies and not any(hold.keeps(number) for hold in self._active_holds(stream, epoch))
+
+    def holds(self, stream: str, epoch: str = "") -> list[Hold]:
+        """Return the holds and protections of a stream or of one of its epochs, including those that have ended."""
+        return [hold for hold in self.holds_below(f"{stream}/{epoch}".rstrip("/")) if hold.stream == stream]
+
+    def holds_below(self, prefix: str) -> list[Hold]:
+        """Return the holds and protections of a stream and of the streams below its name."""
+        names = dict.fromkeys(record.name for record in self.ctx.catalog.below(f"{HELD}/{prefix}", HOLDS_MAX))
+        return list(filter(None, (hold_of(self.ctx.current(name)) for name in names)))
+
+    def _active_holds(self, stream: str, epoch: str) -> list[Hold]:
+        """Return the holds that keep snapshots of an epoch. Cached for the current event."""
+        key = (stream, epoch, self.ctx.now_ms, self.ctx.last_durable)
+        if self._held is None or self._held[0] != key:
+            self._held = key, [hold for hold in self.holds(stream, epoch) if hold.is_active(self.ctx.now_ms)]
+        return self._held[1]
 
     def has_dropped_parts(self, index: Record) -> bool:
         """Whether this node has dropped a part that an index needs, under a retirement that did not know the index.
@@ -65,9 +85,12 @@ class Retirements:
         return retirement is not None and self.ctx.under_way(retirement)
 
     def affected_by(self, record: Record) -> list[Record]:
-        """Return the parts and indexes that a newly committed record retires."""
+        """Return the parts and indexes that a newly committed retirement, or the release of a hold, may retire."""
         found = retired_epoch(record.name)
         retirement = retirement_of(record) if found else None
+        if (held := held_snapshot(record.name)) is not None:
+            found = held[0], held[1].epoch
+            retirement = retirement_of(self.ctx.current(retirement_name(*found)))
         if found is None or retirement is None:
             return []
         prefixes = (f"{kind}/{found[0]}/{found[1]}" for kind in (INDEX_KIND, PART_KIND))
@@ -75,7 +98,11 @@ class Retirements:
         return [each for each in known if is_composite(each.name) and retirement.lists(position_of(each.name).number)]
 
     def _is_outlived(self, record: Record) -> bool:
-        if retired_epoch(record.name) is None or self.ctx.now_ms - stamp_ms(record.hlc) <= KEPT_MS:
+        if self.ctx.now_ms - stamp_ms(record.hlc) <= KEPT_MS:
+            return False
+        if (hold := hold_of(record)) is not None:
+            return not hold.is_active(self.ctx.now_ms)
+        if retired_epoch(record.name) is None:
             return False
         retirement = retirement_of(record)
         return retirement is not None and not retirement.kept and (retirement.ended or retirement.through is not None)

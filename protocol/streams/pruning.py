@@ -21,6 +21,7 @@ from protocol.composites import (
     retirement_name,
 )
 from protocol.events import Declare
+from protocol.streams import holding
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record, RecordKey
 
@@ -58,9 +59,16 @@ def inherited_by(epoch: Epoch, continued: int, kept: Collection[RecordKey]) -> s
     return {record.digest for n, record in epoch.records.items() if n in needed and INHERITED_MARK in record.meta}
 
 
+def held_numbers(epoch: Epoch) -> Numbers:
+    """Return the numbers that an epoch's holds and protections keep."""
+    indexes = Numbers.of(hold.position.number for hold in epoch.holds)
+    everything = Numbers(((0, NUMBERS - 1),))
+    return Numbers.union([indexes, *(everything if hold.needs is None else hold.needs for hold in epoch.holds)])
+
+
 def declaration(stream: str, epoch: Epoch, retirement: Retirement) -> list[Declare]:
-    """Return the event that records a retirement, or none if that would change nothing."""
-    kept = retirement.kept.below(retirement.below).widened(KEPT_CHARACTERS_MAX)
+    """Return the event that records a retirement, or none if that would change nothing. Held snapshots stay."""
+    kept = Numbers.union([retirement.kept, held_numbers(epoch)]).below(retirement.below).widened(KEPT_CHARACTERS_MAX)
     retirement = replace(retirement, kept=kept, after=retirement.after or epoch.after)
     has_ended = epoch.retirement is not None and epoch.retirement.ended
     if any(map(retirement.lists, epoch.records)) or (retirement.ended and not has_ended):
@@ -93,7 +101,7 @@ def retire_foreign(
     indexes = epoch.indexes
     staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
     below = continued + 1
-    if _idle_ms(view, epoch) > GRACE_MS and view.is_up_to_date() and not _may_resume(view, epoch, continued):
+    if idle_ms(view, epoch) > GRACE_MS and view.is_up_to_date() and not _may_resume(view, epoch, continued):
         last = _last_in_use(view, stream, epoch)
         staying = {n: i for n, i in staying.items() if n <= continued or view.is_recoverable(i, n <= last)}
         below = max(epoch.records) + 1
@@ -118,7 +126,7 @@ def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:
     return continued < 0 and not (members.is_alive(origin) or members.is_ephemeral(origin) or origin in members.removed)
 
 
-def _idle_ms(view: StreamView, epoch: Epoch) -> int:
+def idle_ms(view: StreamView, epoch: Epoch) -> int:
     return view.ctx.now_ms - max(stamp_ms(record.hlc) for record in epoch.records.values())
 
 
@@ -145,6 +153,24 @@ def delete_snapshot(stream: str, epoch: Epoch, number: int) -> list[Declare]:
     return [] if number in kept else _conditional(stream, epoch, max(epoch.records) + 1, kept)
 
 
+def retire_snapshots(
+    view: StreamView, stream: str, surplus: Collection[Record], durable: Record | None = None
+) -> list[Declare]:
+    """Retire some snapshots of epochs that nobody writes. The holders have acknowledged the parts of `durable`."""
+    if not surplus:
+        return []
+    epochs = view.epochs(stream)
+    leaving = {index.key for index in surplus}
+    kept = {index.key for epoch in epochs.values() for index in epoch.indexes.values()} - leaving
+    spared = {digest for epoch in epochs.values() for digest in inherited_by(epoch, NUMBERS, kept)}
+    spared -= {record.digest for record in (view.whole(durable) if durable else None) or ()}
+    events = []
+    for name in sorted({position_of(index.name).epoch for index in surplus} & epochs.keys()):
+        if epochs[name].indexes:
+            events += retire_foreign(view, stream, epochs[name], max(epochs[name].indexes), kept, spared)
+    return events
+
+
 def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[Declare]:
     """Retire the parts whose snapshot never came. `writing` is the epoch of this node's own writer, if any."""
     epochs = (epoch for epoch in view.epochs(stream).values() if epoch.name != writing)
@@ -152,9 +178,11 @@ def collect_abandoned(view: StreamView, stream: str, writing: str = "") -> list[
 
 
 def delete_stream(view: StreamView, stream: str) -> list[Declare]:
-    """Retire every known snapshot of a stream. A writer that adds a later one keeps that one."""
+    """Retire every known snapshot of a stream but the held ones. A writer that adds a later one keeps that one."""
     events = []
     for epoch in view.epochs(stream).values():
+        events += [holding.released(hold) for hold in epoch.holds if not hold.label]
+        epoch.holds = [hold for hold in epoch.holds if hold.label]
         if epoch.is_shared:
             events.append(retire_save(stream, epoch.name))
         elif epoch.records:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, fields
+from functools import lru_cache
 
 from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
 from protocol.fleet import WATCH_KIND
 from protocol.values import Record
 
-TEXT_BYTES_MAX = 160  # per path; all fields together have 700 bytes
+TEXT_BYTES_MAX = 160  # per path; all fields together have 780 bytes
 OWNERS_MAX = 8
+_ALWAYS = ("size", "files", "private_to")
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,26 +21,33 @@ class Summary:
 
     watch: str = ""  # the id of the watch that wrote it
     line: str = ""  # the id of the first watch that it descends from; unrelated directories differ in it
-    generation: int = 0  # increases whenever a restored directory is watched
+    generation: int = 0  # increases whenever a restored directory is watched; see `order`
+    command: str = ""  # set by `spore run`: a hash of the command line, a space, and the command's first words
     save: int = 0  # increases with every snapshot that has a new checkpoint
+    trained: int = 0  # the saves since the training last started from nothing
+    change: int = 0  # increases with every snapshot that differs in more than logs
     path: str = ""
     files: int = 0
     size: int = 0
     loose: int = 0  # the files outside checkpoints
     checkpoint: str = ""  # the newest whole one
     step: int = -1
+    save_size: int = 0  # the average size of the checkpoints of one step
     partial: int = 0  # 1 if the directory had more changes than one snapshot could take
     keep_last: int = 0
     private_to: str = "*"  # the user ids that own content which not everybody could read; "*" if there are many
 
     @staticmethod
+    @lru_cache(maxsize=4096)  # each pruning reads every kept snapshot many times
     def of(index: Record) -> Summary:
         stated = dict(index.meta)
         known = {f.name: stated[f.name] for f in fields(Summary) if type(stated.get(f.name)) is type(f.default)}
         return Summary(**known)  # type: ignore[arg-type]  # each value has its field's type
 
     def meta(self) -> Meta:
-        return tuple((key, value) for key, value in asdict(self).items() if (key, value) != ("step", -1))
+        """Return the fields that differ from their defaults, and those that released nodes read directly."""
+        default = asdict(Summary())
+        return tuple((key, value) for key, value in asdict(self).items() if value != default[key] or key in _ALWAYS)
 
     def allows(self, user: int) -> bool:
         """Whether a user of the socket may read the snapshot. The id is 0 for root and the agent's user."""

@@ -21,6 +21,7 @@ from protocol.composites import (
     retirement_of,
 )
 from protocol.gossip.anti_entropy import AntiEntropy
+from protocol.holds import Hold
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.placement.lanes import in_filter
 from protocol.replication.policy import Policy
@@ -36,6 +37,7 @@ class Epoch:
     name: str
     records: dict[int, Record] = field(default_factory=dict)  # parts and indexes, by number
     retirement: Retirement | None = None
+    holds: list[Hold] = field(default_factory=list)  # the active ones
 
     @property
     def indexes(self) -> dict[int, Record]:
@@ -130,6 +132,9 @@ class StreamView:
             found = retired_epoch(record.name)
             if found is not None and found[0] == stream:
                 epochs.setdefault(found[1], Epoch(found[1])).retirement = retirement_of(self.ctx.current(record.name))
+        for hold in self.retirements.holds(stream):
+            if hold.position.epoch in epochs and hold.is_active(self.ctx.now_ms):
+                epochs[hold.position.epoch].holds.append(hold)
         return epochs
 
     def at(self, stream: str, position: Position) -> Record | None:
@@ -199,6 +204,16 @@ class StreamView:
             return False
         self.note_durable(index)
         return True
+
+    def was_replicated(self, index: Record) -> bool:
+        """Whether a snapshot has its copies, or had them and can still be assembled. Unlike `is_durable`, this does not
+        change when one holder is down, so a rule that compares snapshots keeps the same ones meanwhile.
+        """
+        records = self.whole(index)
+        if records is None:
+            return False
+        lacking = (record for record in records if not self._has_copies(record))
+        return all(self.copies_made(r) >= self.ctx.min_copies(r) and self._may_return(r) for r in lacking)
 
     def best_replicated(self, indexes: Sequence[Record]) -> list[int]:
         """Return the positions of the snapshots, given newest first, that have or had more copies than all later ones.

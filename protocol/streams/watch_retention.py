@@ -1,44 +1,200 @@
-"""Chooses the snapshots of a watched directory to keep. It reads only their records, and no file names."""
+"""Chooses the snapshots of a run or a watched directory to keep. It reads only their records, and no file names.
+
+Each rule is one function. A history is one snapshot followed by its ancestors, newest first.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
 
-from protocol.streams.summary import Summary, taken_at
+from protocol.clock import stamp_ms
+from protocol.composites import Position, position_of
+from protocol.events import Declare
+from protocol.holds import Cause, Hold
+from protocol.streams import holding, keeping, order
+from protocol.streams.keeping import HOUR_MS, Kept, Point, Protected, Rule
+from protocol.streams.regressions import regressions_in
+from protocol.streams.summary import Summary
+from protocol.streams.view import StreamView
 from protocol.values import Record
 
 KEEP_LAST = 3
 KEEP_LAST_MAX = 1_000  # each kept snapshot is a row on every node, and pruning reads them all
 HOURS = 6  # hourly snapshots by default; they share their checkpoints with the last saves
-DELETED_SECONDS = 7 * 86_400  # long enough to notice a mistaken `rm -rf` after a holiday
 
 
-def kept(history: Sequence[Record], keep_last: int, now_seconds: float) -> list[Record]:
-    """Return the snapshots to keep, given all of them newest first. `keep_last` is 0 for the default."""
-    count = keep_last or KEEP_LAST
-    summaries = [Summary.of(index) for index in history]
-    saves: dict[int, Record] = {}
-    hours: dict[int, Record] = {}
-    for index, summary in zip(history, summaries, strict=True):
-        if len(saves) < count:
-            saves.setdefault(summary.save, index)
-        if not keep_last and summary.save in saves and now_seconds - taken_at(index) < HOURS * 3600:
-            hours.setdefault(int(taken_at(index) // 3600), index)
-    complete = [index for index, summary in zip(history, summaries, strict=True) if not summary.partial]
-    before_deletions = [history[at] for at in _before_deletions(history, summaries, now_seconds)]
-    return [*history[:count], *saves.values(), *hours.values(), *complete[:1], *before_deletions]
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """A regression that the records do not show. `history` begins with the snapshot before it."""
+
+    history: Sequence[Record]
+    cause: Cause
 
 
-def _before_deletions(history: Sequence[Record], summaries: Sequence[Summary], now_seconds: float) -> list[int]:
-    """Return the positions of the snapshot before most files, or all checkpoints, were deleted, and of the next one.
+class WatchPolicy:
+    """The retention of one stream at one moment. Calling it with a history returns the snapshots to keep.
 
-    The next one dates the deletion. A deletion that is still going on counts, however little it has removed so far.
+    `keep_last` is 0 for the default. `history` is the current one, in which it looks for regressions.
     """
-    if len(history) < 2:
+
+    def __init__(
+        self, view: StreamView, stream: str, history: Sequence[Record], keep_last: int, suspects: Iterable[Suspect] = ()
+    ) -> None:
+        self._view, self._stream, self._keep_last = view, stream, keep_last
+        self._now_ms = view.ctx.now_ms
+        self._history = history
+        self._holds = view.retirements.holds(stream)
+        self._durable: dict[str, bool] = {}
+        self._current = order.snapshots_of(view, stream)[:1]
+        self.protected = self._protected(suspects)
+
+    def __call__(self, history: Sequence[Record]) -> list[Record]:
+        return [kept.index for kept in self.explain(history)]
+
+    def explain(self, history: Sequence[Record]) -> list[Kept]:
+        """Return the snapshots to keep with their rules, the strongest rule first. A snapshot may appear twice."""
+        count = self._keep_last or KEEP_LAST
+        saves = last_saves(history, count)
+        points = [self.point(index) for index in history]
+        recent = {content_of(index) for index in (*history[:1], *saves)}
+        aged = points[:1] + [point for point in points[1:] if keeps_by_age(point.index)]
+        extra = keeping.choose(self.protected, aged, recent, self._now_ms)
+        return [
+            *(Kept(index, Rule.CURRENT) for index in self._current),
+            *self._held(),
+            *(kept for kept in extra if kept.rule is Rule.PROTECTED),
+            *(Kept(index, Rule.LAST_SAVES) for index in saves if Summary.of(index).checkpoint),
+            *(Kept(index, Rule.LAST_CHANGES) for index in (*saves, *last_changes(history, count), *history[:count])),
+            *(kept for kept in extra if kept.rule is not Rule.PROTECTED),
+            *(() if self._keep_last else hourly(history, saves, self._now_ms)),
+            *(Kept(index, Rule.LAST_COMPLETE) for index in last_complete(history)),
+            *(Kept(index, Rule.BEFORE_DELETION) for index in before_deletion(history)),
+        ]
+
+    def decisions(self) -> list[Declare]:
+        """Return the events that record new protections and release surplus ones. Post them before pruning."""
+        return keeping.changes(self.protected, self.explain(self._history))
+
+    def point(self, index: Record) -> Point:
+        return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), self._is_durable(index))
+
+    def _is_durable(self, index: Record) -> bool:
+        if index.name not in self._durable:
+            self._durable[index.name] = self._view.was_replicated(index)
+        return self._durable[index.name]
+
+    def _snapshots(self, is_meant: Callable[[Hold], bool]) -> Iterator[tuple[Record, Hold]]:
+        for hold in filter(is_meant, self._holds):
+            index = self._view.at(self._stream, hold.position)
+            if hold.is_active(self._now_ms) and index is not None:
+                yield index, hold
+
+    def _held(self) -> list[Kept]:
+        return [Kept(index, Rule.HELD, 0, hold) for index, hold in self._snapshots(lambda hold: bool(hold.label))]
+
+    def _protected(self, suspects: Iterable[Suspect]) -> list[Protected]:
+        """Return the recorded protections, and those that nobody has decided on yet."""
+        protected = []
+        for index, hold in self._snapshots(lambda hold: not hold.label):
+            protected.append(Protected(self._protected_point(index, hold), hold, recorded=True))
+        decided: set[Position] = {hold.position for hold in self._holds if not hold.label}
+        for history, cause, since_ms in self._regressions(suspects):
+            for index in self._with_durable_ancestor(history):
+                hold = holding.protection(index, cause, max(since_ms, stamp_ms(index.hlc)))
+                if hold.position not in decided and hold.is_active(self._now_ms):
+                    decided.add(hold.position)
+                    protected.append(Protected(self._protected_point(index, hold), hold, recorded=False))
+        return protected
+
+    def _regressions(self, suspects: Iterable[Suspect]) -> Iterator[tuple[Sequence[Record], Cause, int]]:
+        for suspect in suspects:
+            yield suspect.history, suspect.cause, self._now_ms
+        for found in regressions_in(self._history):
+            yield self._history[self._history.index(found.before) :], found.cause, stamp_ms(found.after.hlc)
+
+    def _with_durable_ancestor(self, history: Sequence[Record]) -> list[Record]:
+        """Return a history's first snapshot. It may never get its copies, so also return the first that has them."""
+        durable = next(filter(self._is_durable, history), None)
+        return list(dict.fromkeys(filter(None, (*history[:1], durable))))
+
+    def _protected_point(self, index: Record, hold: Hold) -> Point:
+        """Two snapshots with the same checkpoint differ in the files that were deleted after each."""
+        point = self.point(index)
+        if hold.cause not in (Cause.SHRANK, Cause.MOUNT_CHANGED):
+            return point
+        content = (point.content, Summary.of(index).change)
+        return Point(index, content, point.time_ms, point.progress, point.durable)
+
+
+def content_of(index: Record) -> Hashable:
+    """Return what the snapshots of one save have in common, or without checkpoints, those that differ only in logs."""
+    summary = Summary.of(index)
+    if summary.checkpoint:
+        return summary.line, summary.save
+    return summary.line, summary.save, _change_of(index)
+
+
+def progress_of(index: Record) -> tuple[int, ...]:
+    """Rank a snapshot by its step, or else by its saves since the training began. Without a checkpoint, by its size."""
+    summary = Summary.of(index)
+    if not summary.checkpoint:
+        return 0, summary.size
+    return 1, summary.step, summary.trained or summary.save
+
+
+def _change_of(index: Record) -> Hashable:
+    """An older release does not tell changes of logs from others, so each of its snapshots counts."""
+    return Summary.of(index).change or position_of(index.name)
+
+
+# --- the rules ---
+
+
+def last_saves(history: Sequence[Record], count: int) -> list[Record]:
+    """Return the last snapshot of each of the last saves."""
+    return _last_of_each(history, lambda index: Summary.of(index).save, count)
+
+
+def last_changes(history: Sequence[Record], count: int) -> list[Record]:
+    """Return the last snapshot of each of the last changes to files other than logs."""
+    return _last_of_each(history, _change_of, count)
+
+
+def _last_of_each(history: Sequence[Record], key: Callable[[Record], Hashable], count: int) -> list[Record]:
+    last: dict[Hashable, Record] = {}
+    for index in history:
+        if len(last) == count:
+            break
+        last.setdefault(key(index), index)
+    return list(last.values())
+
+
+def hourly(history: Sequence[Record], saves: Sequence[Record], now_ms: int) -> list[Kept]:
+    """Return the last snapshot of each recent hour, among those of the last saves."""
+    recent_saves = {Summary.of(index).save for index in saves}
+    hours: dict[int, Kept] = {}
+    for index in history:
+        until_ms = stamp_ms(index.hlc) + HOURS * HOUR_MS
+        if now_ms < until_ms and Summary.of(index).save in recent_saves:
+            hours.setdefault(stamp_ms(index.hlc) // HOUR_MS, Kept(index, Rule.HOURLY, until_ms))
+    return list(hours.values())
+
+
+def keeps_by_age(index: Record) -> bool:
+    """A user who asked for fewer saves than the default wants to save space. Each snapshot states that for itself."""
+    return (Summary.of(index).keep_last or KEEP_LAST) >= KEEP_LAST
+
+
+def last_complete(history: Sequence[Record]) -> list[Record]:
+    """A partial snapshot does not replace the last complete one."""
+    return [index for index in history if not Summary.of(index).partial][:1]
+
+
+def before_deletion(history: Sequence[Record]) -> list[Record]:
+    """While files are being deleted, return the fullest snapshot: the deletion may yet reach half of them."""
+    recent = [Summary.of(index).loose for index in history[:KEEP_LAST]]
+    if not any(newer < older for newer, older in pairwise(recent)):
         return []
-    newest, positions = summaries[0], range(len(history))
-    fullest = max(positions, key=lambda at: summaries[at].loose)
-    is_deleted = 2 * newest.loose < summaries[fullest].loose or newest.loose < summaries[1].loose
-    found = [fullest * is_deleted, next((at for at in positions if summaries[at].checkpoint), 0)]
-    recent = (at for at in found if at and now_seconds - taken_at(history[at - 1]) < DELETED_SECONDS)
-    return [each for at in recent for each in (at, at - 1)]
+    return [max(history, key=lambda index: Summary.of(index).loose)]

@@ -34,7 +34,7 @@ LAYERS = {
         values fleet
         scope
         chunks clock frameworks composites
-        sketch swim placement links shares
+        sketch swim placement links shares holds
         catalog messages verdict
         catalog_cache effects wire
         events context

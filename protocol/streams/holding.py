@@ -1,0 +1,36 @@
+"""Builds the events that hold, protect and release snapshots. `protocol.holds` has the records."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from protocol.composites import needs_of, position_of
+from protocol.events import Declare
+from protocol.holds import Cause, Hold
+from protocol.names import called
+from protocol.shares.records import is_shared
+from protocol.values import Record
+
+PROTECTED_MS = 7 * 24 * 3600 * 1000  # long enough to notice a mistake after a holiday
+
+
+def user_hold(index: Record, label: str) -> Hold:
+    return replace(_of(index), label=label)
+
+
+def protection(index: Record, cause: Cause, since_ms: int) -> Hold:
+    """Return the protection of the snapshot before a regression that happened at `since_ms`."""
+    return replace(_of(index), cause=cause, until_ms=since_ms + PROTECTED_MS)
+
+
+def _of(index: Record) -> Hold:
+    needs = None if is_shared(index) else needs_of(index)
+    return Hold(called(index.name), position_of(index.name), needs)
+
+
+def declared(hold: Hold) -> Declare:
+    return Declare(0, hold.name, hold.meta())
+
+
+def released(hold: Hold) -> Declare:
+    return declared(replace(hold, released=True))

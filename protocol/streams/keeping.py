@@ -1,0 +1,161 @@
+"""The retention rules that all histories share: keep by age, keep what preceded a regression, and bound both.
+
+A policy describes its snapshots as `Point`s, and `choose` says which of them stay besides the last saves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from protocol.events import Declare
+from protocol.holds import Hold, explanation
+from protocol.streams import holding
+from protocol.values import Record
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+EXTRA_MAX = 4  # checkpoints that age and regressions keep together; each may have 100 GB
+PROTECTED_FIRST = 2  # of those, the protected ones that no later progress displaces
+AGED_MS_MAX = 7 * DAY_MS  # after its run has stopped, a snapshot is no longer kept for its age alone
+
+
+class Rule(StrEnum):
+    """Why a snapshot is kept."""
+
+    CURRENT = "current"
+    HELD = "held"
+    PROTECTED = "protected"
+    LAST_SAVES = "last_saves"
+    LAST_CHANGES = "last_changes"
+    HOURLY = "hourly"
+    HOUR_OLDER = "hour_older"
+    DAY_OLDER = "day_older"
+    LAST_COMPLETE = "last_complete"
+    BEFORE_DELETION = "before_deletion"
+    REPLICATING = "replicating"
+    OTHER_WRITER = "other_writer"
+    SURPLUS = "surplus"  # no rule keeps it, and it has not been retired yet
+
+
+_DESCRIPTIONS = {
+    Rule.CURRENT: "current",
+    Rule.LAST_SAVES: "one of the last saves",
+    Rule.LAST_CHANGES: "one of the last changes",
+    Rule.HOURLY: "last of its hour",
+    Rule.HOUR_OLDER: "for going back an hour",
+    Rule.DAY_OLDER: "for going back a day",
+    Rule.LAST_COMPLETE: "last complete scan",
+    Rule.BEFORE_DELETION: "files are being deleted",
+    Rule.REPLICATING: "a later one is not durable yet",
+    Rule.OTHER_WRITER: "not continued by the current one",
+    Rule.SURPLUS: "awaits pruning",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """A snapshot that a user could go back to."""
+
+    index: Record
+    content: Hashable  # equal for snapshots with the same checkpoint; they count once
+    time_ms: int
+    progress: tuple[int, ...]  # higher is better
+    durable: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Protected:
+    """A snapshot that preceded a regression. `recorded` is False while its protection is only a conclusion."""
+
+    point: Point
+    hold: Hold
+    recorded: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """A snapshot and the rule that keeps it. `until_ms` is 0 if later snapshots or a user end that, and not time."""
+
+    index: Record
+    rule: Rule
+    until_ms: int = 0
+    hold: Hold | None = None
+
+    @property
+    def reason(self) -> str:
+        if self.hold is None:
+            return _DESCRIPTIONS[self.rule]
+        if self.hold.label:
+            return f"held as {self.hold.label}"
+        return f"protected: {explanation(self.hold.cause)}"
+
+
+def choose(
+    protected: Sequence[Protected], points: Sequence[Point], kept_anyway: Collection[Hashable], now_ms: int
+) -> list[Kept]:
+    """Return what regressions and age keep. `points` are newest first; `kept_anyway` has the last saves' contents.
+
+    At most `EXTRA_MAX` durable checkpoints stay: the best protected ones, and then those with the most progress.
+    A protected snapshot that is not durable displaces none, and stays only while it has a place among them.
+    """
+    ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
+    durable = [each for each in ranked if each.point.durable]
+    taken = {*kept_anyway, *(each.point.content for each in durable)}
+    rest = [(each.point, _kept(each)) for each in durable[PROTECTED_FIRST:]]
+    for point, kept in _by_age(points, now_ms):
+        if point.content not in taken:
+            taken.add(point.content)
+            rest.append((point, kept))
+    rest.sort(key=lambda each: each[0].progress, reverse=True)
+    chosen = [*map(_kept, durable[:PROTECTED_FIRST]), *(kept for _, kept in rest)]
+    uploading = [each for each in ranked[:EXTRA_MAX] if not each.point.durable]
+    return [*chosen[:EXTRA_MAX], *map(_kept, uploading)]
+
+
+def changes(protected: Iterable[Protected], kept: Iterable[Kept]) -> list[Declare]:
+    """Return the events that record the new protections among `kept`, and release those that the bound has ended."""
+    staying = {each.hold for each in kept}
+    events = []
+    for each in protected:
+        if each.hold in staying and not each.recorded:
+            events.append(holding.declared(each.hold))
+        elif each.recorded and each.hold not in staying:
+            events.append(holding.released(each.hold))
+    return events
+
+
+def _protection_rank(protected: Protected) -> tuple[tuple[int, ...], bool, int]:
+    """Among equals, an earlier decision stays, so that a crash loop changes nothing."""
+    return protected.point.progress, protected.recorded, -protected.point.time_ms
+
+
+def _distinct(ranked: Iterable[Protected]) -> list[Protected]:
+    """Return the first durable and the first other protection of each content. The durable one makes that needless."""
+    chosen: dict[Hashable, Protected] = {}
+    for each in sorted(ranked, key=lambda each: not each.point.durable):
+        chosen.setdefault(each.point.content, each)
+    return sorted(chosen.values(), key=_protection_rank, reverse=True)
+
+
+def _kept(protected: Protected) -> Kept:
+    return Kept(protected.point.index, Rule.PROTECTED, protected.hold.until_ms, protected.hold)
+
+
+def _by_age(points: Sequence[Point], now_ms: int) -> list[tuple[Point, Kept]]:
+    """For an hour and a day, return the newest point that is that much older than the newest one, and its successor.
+
+    The successor is the oldest point within the period. It must stay, because it is the next to reach that age.
+    """
+    if not points:
+        return []
+    newest_ms = min(points[0].time_ms, now_ms)
+    until_ms = points[0].time_ms + AGED_MS_MAX
+    usable = [point for point in points if point.durable] if now_ms < until_ms else []
+    found = []
+    for rule, period_ms in ((Rule.HOUR_OLDER, HOUR_MS), (Rule.DAY_OLDER, DAY_MS)):
+        older = [point for point in usable if newest_ms - point.time_ms >= period_ms]
+        within = [point for point in usable if newest_ms - point.time_ms < period_ms]
+        found += [(point, Kept(point.index, rule, until_ms)) for point in (*older[:1], *within[-1:])]
+    return found

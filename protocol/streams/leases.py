@@ -1,0 +1,82 @@
+"""The lease of a run: which attempt may write it, how the last one ended, and with which snapshot.
+
+The lease with the highest timestamp wins on every node, so the timestamp serves as a term. Only a node that has caught
+up with the cluster starts a new term, by a large step. Every other write adds one. However often a node that is cut
+off rewrites its lease, it therefore stays below any attempt that began meanwhile, and so do its snapshots.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.clock import COUNTER_BITS, SCANNED_MAX
+from protocol.composites import Position
+from protocol.context import Context
+from protocol.events import Declare
+from protocol.fleet import WATCH_KIND
+from protocol.names import RESERVED_KIND
+from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
+
+LEASES = f"{RESERVED_KIND}/runs/{WATCH_KIND}/"
+TERM = 1_000 << COUNTER_BITS  # one second of timestamps: 65 million writes
+RESULT_LEAD = 1 << 10  # generations; far below a term, and above the copies that others restored and watched unseen
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The snapshot that an attempt ended with, or that a user went back to. It is current until the run goes on."""
+
+    position: Position
+    above: int  # the highest generation that was known at that time
+
+    @property
+    def generation(self) -> int:
+        return self.above + RESULT_LEAD
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    state: str
+    token: str  # random, one for each attempt
+    exit_code: int | None = None
+    note: str = ""  # for the other hosts of a job
+    result: Result | None = None
+    node: NodeId = ""
+    stamp: Hlc = 0
+
+    def meta(self) -> tuple[tuple[str, str | int], ...]:
+        fields: dict[str, str | int] = {"state": self.state, "token": self.token}
+        if self.exit_code is not None:
+            fields["exit"] = self.exit_code
+        if self.note:
+            fields["note"] = self.note
+        if self.result is not None:
+            fields["snapshot"] = str(self.result.position)
+            fields["above"] = self.result.above
+        return tuple(sorted(fields.items()))
+
+
+def lease_of(record: Record | None) -> Lease | None:
+    if record is None or record.state is not State.LIVE:
+        return None
+    meta = record.meta
+    position = Position.parse(text_in(meta, "snapshot"))
+    result = Result(position, number_in(meta, "above") or 0) if position else None
+    state, token = text_in(meta, "state"), text_in(meta, "token")
+    return Lease(state, token, number_in(meta, "exit"), text_in(meta, "note"), result, record.origin, record.hlc)
+
+
+def current_lease(ctx: Context, run: str) -> Lease | None:
+    return lease_of(ctx.current(LEASES + run))
+
+
+def next_stamp(ctx: Context, run: str, starts_term: bool) -> Hlc:
+    """Return the timestamp of a lease's next record. Pass `starts_term` only on a node that has caught up."""
+    known = ctx.current(LEASES + run)
+    last = known.hlc if known else SCANNED_MAX
+    return max(last + TERM, ctx.now_ms << COUNTER_BITS) if starts_term else last + 1
+
+
+def written(ctx: Context, run: str, lease: Lease, starts_term: bool = False) -> Declare:
+    """Return the event that writes a lease."""
+    return Declare(0, LEASES + run, lease.meta(), next_stamp(ctx, run, starts_term))

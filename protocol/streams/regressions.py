@@ -1,0 +1,81 @@
+"""Finds the regressions of a watched directory that its snapshots' records show, so that any node can find them.
+
+Only the writer sees the others (`protocol.holds.Cause`), and it records their protections itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from protocol.holds import Cause
+from protocol.steps import series_key
+from protocol.streams.summary import Summary
+from protocol.values import Record
+
+LOST_FILES_MIN = 2  # one file may be a lock or a marker
+
+
+@dataclass(frozen=True, slots=True)
+class Regression:
+    before: Record
+    after: Record
+    cause: Cause
+
+
+def step_fell(before: Summary, after: Summary) -> bool:
+    """Whether the newest checkpoint has a lower step than before. Steps of different series cannot be compared."""
+    return 0 <= after.step < before.step and series_key(before.checkpoint) == series_key(after.checkpoint)
+
+
+def lost_checkpoints(before: Summary, after: Summary) -> bool:
+    return bool(before.checkpoint) and not after.checkpoint
+
+
+def lost_files(before: Summary, after: Summary) -> bool:
+    """Whether half of the files outside checkpoints are gone. Files that became part of a checkpoint are not."""
+    lost = min(before.loose - after.loose, before.files - after.files)
+    is_emptied = lost > 0 and not after.files
+    return is_emptied or (lost >= LOST_FILES_MIN and 2 * lost >= before.loose)
+
+
+def lost_bytes(before: Summary, after: Summary) -> bool:
+    """Whether half of the bytes are gone, and clearly more than the one save that a trainer rotates out."""
+    lost = before.size - after.size
+    rotated = (after.save_size or after.size) if after.checkpoint else 0
+    return 2 * lost >= before.size and 2 * lost > 3 * rotated
+
+
+def cause_between(before: Summary, after: Summary) -> Cause | None:
+    """Return the regression from one snapshot to the next, if there is one."""
+    if step_fell(before, after):
+        return Cause.STEP_FELL
+    if lost_checkpoints(before, after) or lost_files(before, after) or lost_bytes(before, after):
+        return Cause.SHRANK
+    return None
+
+
+def regressions_in(history: Sequence[Record]) -> list[Regression]:
+    """Return the regressions in a line of snapshots, which is given newest first.
+
+    A deletion that spans many snapshots is measured from the fullest one. A partial snapshot proves no loss.
+    """
+    described = [(index, Summary.of(index)) for index in reversed(history)]
+    complete = [(index, summary) for index, summary in described if not summary.partial]
+    if not complete:
+        return []
+    found: list[Regression] = []
+    previous = fullest = complete[0]
+    for current in complete[1:]:
+        index, summary = current
+        cause = cause_between(previous[1], summary)
+        has_halved = lost_files(fullest[1], summary)
+        if has_halved:
+            found.append(Regression(fullest[0], index, Cause.SHRANK))
+        is_same_deletion = has_halved and (fullest is previous or fullest[1].save == previous[1].save)
+        if cause is not None and not is_same_deletion:
+            found.append(Regression(previous[0], index, cause))
+        if has_halved or summary.loose >= fullest[1].loose:
+            fullest = current
+        previous = current
+    return found

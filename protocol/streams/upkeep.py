@@ -1,0 +1,81 @@
+"""Prunes what a writer's own pruning leaves: the abandoned attempts of a run, and the history of an idle stream."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from protocol.composites import position_of
+from protocol.events import Declare
+from protocol.holds import Cause
+from protocol.streams import order, pruning
+from protocol.streams.summary import Summary
+from protocol.streams.view import StreamView
+from protocol.streams.watch_retention import Suspect, WatchPolicy, progress_of
+from protocol.values import Record
+
+
+def abandoned(view: StreamView, stream: str, history: Sequence[Record]) -> list[Record]:
+    """Return the snapshots of earlier attempts that a run's current history does not continue, newest first.
+
+    A rollback leaves them, and so does a machine that returns after its run has moved on. Nothing is abandoned until
+    the history's newest snapshot is durable and current. The snapshots of a plain watch are never abandoned.
+    """
+    snapshots = order.snapshots_of(view, stream)
+    if not history or snapshots[:1] != [history[0]] or not view.is_durable(history[0]):
+        return []
+    line = Summary.of(history[0]).line
+    continued = {index.key for index in history}
+    others = [index for index in snapshots if index.key not in continued]
+    attempts = [index for index in others if Summary.of(index).command and Summary.of(index).line == line]
+    if not attempts:
+        return []
+    epochs = view.epochs(stream)
+    is_idle = {name: not pruning.is_active(view, epoch) for name, epoch in epochs.items()}
+    return order.newest_first([index for index in attempts if is_idle[position_of(index.name).epoch]])
+
+
+def suspects_among(view: StreamView, branches: Sequence[Record]) -> list[Suspect]:
+    """Return the last durable snapshot of each abandoned branch. Somebody may have relied on it."""
+    suspects = []
+    seen: set[str] = set()
+    for index in branches:
+        if index.name not in seen and view.was_replicated(index):
+            seen.update(each.name for each in order.history_of(view, index))
+            suspects.append(Suspect([index], Cause.ABANDONED))
+    return suspects
+
+
+def surplus_among(view: StreamView, head: Record, branches: Sequence[Record], kept: Collection[Record]) -> list[Record]:
+    """Return the abandoned snapshots to retire. One without its copies stays while it is ahead: they may yet arrive."""
+    surplus = []
+    for index in branches:
+        may_arrive = not view.was_replicated(index) and progress_of(index) > progress_of(head)
+        if index not in kept and not may_arrive:
+            surplus.append(index)
+    return surplus
+
+
+def tidy(view: StreamView, stream: str) -> list[Declare]:
+    """Apply the retention policy to a watched directory that nobody has written for a day. Any member may do this.
+
+    It ends the history that a finished run kept for its age, and snapshots whose protection or hold has ended.
+    Call it again after posting its events, because it retires only once the protections are recorded.
+    """
+    snapshots = order.snapshots_of(view, stream)
+    if not snapshots or view.ctx.scope is not None or not view.is_up_to_date():
+        return []
+    head = snapshots[0]
+    epochs = view.epochs(stream).values()
+    if any(epoch.records and pruning.idle_ms(view, epoch) <= pruning.GRACE_MS for epoch in epochs):
+        return []
+    if not view.is_durable(head):
+        return []
+    history = order.history_of(view, head)
+    branches = abandoned(view, stream, history)
+    policy = WatchPolicy(view, stream, history, Summary.of(head).keep_last, suspects_among(view, branches))
+    if decisions := policy.decisions():
+        return decisions
+    kept = policy(history)
+    surplus = [index for index in history if index not in kept]
+    surplus += surplus_among(view, head, branches, kept)
+    return pruning.retire_snapshots(view, stream, surplus, head)
