@@ -37,6 +37,7 @@ class Registration:
     job: dict[str, Any] | None = None  # see `protocol.shares.records.Job`; its checkpoints become shares
     series: str = ""  # the run below whose name they are stored
     job_ns: int = 0  # when the job began
+    is_attempt: bool = False  # `spore run` began the watch
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
 

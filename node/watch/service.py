@@ -16,17 +16,19 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from node.streams.writer import StreamError
-from node.watch import registry
+from node.watch import leftovers, registry
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
+from protocol.composites import Position, position_of
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
-from protocol.names import check_path
+from protocol.names import called, check_path
 from protocol.shares.records import Job
+from protocol.streams import pruning
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, short_name, snapshot_id
 from protocol.values import Digest, Record
-from storage.errors import storage_errors
+from storage.errors import StoreError, storage_errors
 
 if TYPE_CHECKING:
     from node.watch.watch import Watch
@@ -65,7 +67,23 @@ class Watches:
             self._context.report(Report("error", "watch_stalled", f"{self._file} {self._damage}"))
         for registration in self._registrations:
             if registration.active:
-                self._start(registration)
+                await self._resume(registration)
+
+    async def _resume(self, registration: Registration) -> None:
+        if not leftovers.is_left_over(self._context, registration):
+            self._start(registration)
+        elif await leftovers.was_overwritten(self._context, registration):
+            registration.active = False
+        else:
+            self._context.spawn(self._finish(self._start(registration)))
+
+    async def _finish(self, watch: Watch) -> None:
+        """End the watch of a dead attempt once it has that attempt's last saves."""
+        name = watch.registration.name
+        is_stored = await leftovers.store_last_saves(self._context, watch)
+        if is_stored and self.active.get(name) is watch:
+            with suppress(ApiError, StoreError):
+                await self.unwatch(name, 0)
 
     @property
     def _file(self) -> Path:
@@ -143,6 +161,7 @@ class Watches:
                 raise ApiError(message, code=Code.LIMIT_EXCEEDED)
             registration = self._registration_for(path, short_name(name), user, force)
             registration.active, registration.user = True, user
+            registration.is_attempt = leftovers.has_attempt(self._context, registration)
             registration.keep_last = keep_last or registration.keep_last
             registration.job, registration.series = job, series or registration.name
             registration.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if job else 0
@@ -225,6 +244,16 @@ class Watches:
         """Return the directories here that had a stream before the directory of this snapshot continued it."""
         generation, ours = Summary.of(index).generation, (r for r in self._registrations if r.name == short_name(name))
         return [path for path, last in {r.path: r.generation for r in ours}.items() if last < generation]
+
+    def continuing(self, name: str, index: Record) -> dict[str, int]:
+        """Return the directories here that wrote a snapshot or continue it, each with its last known inode or 0."""
+        epochs, position = self._context.core.streams.epochs(called(index.name)), position_of(index.name)
+        inodes = {}
+        for path, each in {r.path: r for r in self._registrations if r.name == short_name(name)}.items():
+            continued = pruning.ancestors(epochs, Position.parse(each.parent)).get(position.epoch, -1)
+            if Summary.of(index).watch == each.id or position.number <= continued:
+                inodes[path] = each.identity[1] if each.identity else 0
+        return inodes
 
     async def unwatch(self, name_or_path: str, user: int) -> Watch:
         """Stop a watch and keep its snapshots. Raises ApiError and StoreError."""

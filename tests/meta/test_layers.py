@@ -33,7 +33,7 @@ LAYERS = {
         names multimap config_hash backoff
         values fleet
         scope
-        chunks clock frameworks composites
+        chunks clock frameworks composites steps
         sketch swim placement links shares holds
         catalog messages verdict
         catalog_cache effects wire

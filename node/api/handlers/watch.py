@@ -197,6 +197,7 @@ class WatchHandler:
         facts: JsonObject = {"size": record.size}
         if not digest:
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
+            facts["continuing_directories"] = self.agent.watches.continuing(name, index)
         return facts, _blocks(await open_copy(self.agent, record), record.size)
 
     def _readable(self, name: str, snapshot: str, user: int) -> Record:

@@ -20,6 +20,7 @@ from node.ipc.address import FOLDER_VARIABLE
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import plain
+from node.watch.attempts import recording
 from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
 from node.workflows.run import EXIT_PREEMPTED, EXIT_UNSAFE
@@ -265,6 +266,7 @@ class _Attempt:
 
     def _watch(self, start: Start, **shared: object) -> None:
         terms = {"keep_last": self._options.keep_last, "force": not start.continued}
+        self._locks.enter_context(recording(self._directory, self._watch_name, self._folder))
         self._ask("watch", path=str(self._folder), name=self._watch_name, **terms, **shared)
         self._watching = True
 
