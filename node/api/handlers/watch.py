@@ -19,6 +19,7 @@ from protocol.composites import Position, is_index, needs_of, part_name, positio
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.shares.records import InvalidShareError, is_shared
+from protocol.streams.durability import Demand, is_durable
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of, taken_at
 from protocol.streams.watch_retention import KEEP_LAST
@@ -108,13 +109,9 @@ class WatchHandler:
 
     def _is_durable(self, index: Record) -> bool:
         view, buckets = self.agent.core.streams, self.agent.external.buckets
-        if view.is_durable(index):
-            return True
         records = view.whole(index) if buckets.each else None
-        if records is None or not all(view.backlog.enough(r, 0, 0) or buckets.having(r) for r in records):
-            return False
-        view.note_durable(index)
-        return True
+        backed_up = {record.key for record in records or () if buckets.having(record)}
+        return is_durable(view, index, Demand(backed_up=backed_up))
 
     async def snapshots(self, name: str) -> list[JsonObject]:
         """List the snapshots of a watched directory, newest first."""

@@ -33,6 +33,7 @@ from node.workflows.run.resume import Resumption, newest_checkpoint
 from node.workflows.run.supervisor import Ending, StoppedEarly, StopRequest, Supervisor
 from node.workflows.run.wrappers import Others, address_of, follow
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
+from protocol.verdict import decide, evidence_of_run
 
 if TYPE_CHECKING:
     from node.workflows.run.bucket import BucketLease
@@ -374,14 +375,13 @@ def _inherited() -> dict[str, str]:
 
 
 def _unsafe(taken: dict[str, Any], ending: Ending) -> Reason:
-    """Return why the last snapshot does not make the run safe. A killed command may leave a torn checkpoint."""
-    for row in taken["pending"]:
-        code = row_code(row, Code.IN_PROGRESS)
-        if code is not Code.CHECKPOINT_INCOMPLETE or not ending.code:
-            return Reason(code, f"{row['path']}: {row['why']}")
+    """Return why the last snapshot does not make the run safe, or "" if it does."""
+    pending = {row["path"]: Reason(row_code(row, Code.IN_PROGRESS), row["why"]) for row in taken["pending"]}
+    trouble = NO_REASON
     if not taken["durable"]:
-        return Reason(row_code(taken, Code.UNDER_REPLICATED), taken["why"] or "its last snapshot has too few copies")
-    return NO_REASON
+        why = taken["why"] or "its last snapshot has too few copies"
+        trouble = Reason(row_code(taken, Code.UNDER_REPLICATED), why)
+    return decide(evidence_of_run(pending, trouble, has_failed=bool(ending.code))).why
 
 
 @contextmanager
