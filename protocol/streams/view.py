@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from protocol.composites import (
@@ -27,6 +27,7 @@ from protocol.placement.lanes import in_filter
 from protocol.replication.policy import Policy
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
+from protocol.streams.save_order import saves_in
 from protocol.values import JOB_NODES, Digest, NodeId, Record, State, StoreId, text_in
 
 
@@ -93,7 +94,7 @@ class StreamView:
     def snapshots(self, stream: str) -> list[Record]:
         """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
         indexes = [record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream]
-        heads = [save.head for save in _saves(indexes) if save.head is not None]
+        heads = [save.head for save in saves_in(self.ctx, indexes) if save.head is not None]
         others = [record for record in indexes if not is_shared(record)]
         return sorted([*heads, *others], key=lambda r: r.order, reverse=True) if others else heads
 
@@ -109,7 +110,7 @@ class StreamView:
         if len(parts) >= EPOCH_RECORDS_MAX // 2:  # the lookup may have been cut off, which would hide whole saves
             epochs = dict.fromkeys(f"{called(index.name)}/{position_of(index.name).epoch}" for index in indexes)
             parts = [part for epoch in epochs for part in self._below(PART_KIND, epoch)]
-        return _saves([*indexes, *parts])
+        return saves_in(self.ctx, [*indexes, *parts])
 
     def saves(self, stream: str) -> list[Save]:
         return [save for save in self.saves_below(stream) if save.name == stream]
@@ -265,10 +266,3 @@ class StreamView:
     def remote_copies(self, index: Record) -> int:
         """Return the remote copies of a snapshot: those of the part that has the fewest."""
         return min((len(self.backlog.receipts(record)) for record in self.whole(index) or ()), default=0)
-
-
-def _saves(records: Iterable[Record]) -> list[Save]:
-    epochs: dict[tuple[str, str], list[Record]] = {}
-    for record in filter(is_shared, records):
-        epochs.setdefault((called(record.name), position_of(record.name).epoch), []).append(record)
-    return sorted(map(Save.of, epochs.values()), key=lambda save: save.order, reverse=True)

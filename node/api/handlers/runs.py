@@ -103,7 +103,7 @@ class RunsHandler:
         if save is None or (row["step"] is not None and row["step"] >= (step_of(save.name) or 0)):
             return
         row["checkpoint"], row["step"] = save.name.removeprefix(f"{prefix}/"), step_of(save.name)
-        row["bytes"], row["time"] = row["bytes"] + save.size, max(row["time"], save.order[0] / 1000)
+        row["bytes"], row["time"] = row["bytes"] + save.size, max(row["time"], save.time_ms / 1000)
         row["copies"] = min(row["copies"], *(len(view.backlog.receipts(record)) for record in save.records))
         row["durable"] &= view.has_copies(save.records)
 
