@@ -38,6 +38,7 @@ class Registration:
     series: str = ""  # the run below whose name they are stored
     job_ns: int = 0  # when the job began
     is_attempt: bool = False  # `spore run` began the watch
+    command: str = ""  # of that attempt; see `protocol.streams.summary.command_of`
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
@@ -22,16 +22,18 @@ from node.runtime.context import DISK_ERRORS, AgentContext
 from node.streams.registry import Streams
 from node.watch.access import Access
 from node.watch.capture import Settings
-from node.watch.checkpoints import step_of
 from node.watch.parts import MODE, Parts
+from node.watch.progress import Progress
+from node.watch.pruner import Pruner
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
 from node.watch.snapshotter import NO_FILES, Snapshotter, Update, with_parents
 from protocol.chunks import digest_of
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
-from protocol.streams import watch_retention
+from protocol.holds import Cause
 from protocol.streams.order import snapshots_of
+from protocol.streams.regressions import cause_between
 from protocol.streams.summary import Summary, owners_text, shortened, snapshot_id, stream_of
 from protocol.streams.writer import MissingPartsError
 from protocol.values import Digest, Record
@@ -45,7 +47,7 @@ QUIET_SECONDS, DEBOUNCE_SECONDS_MAX = 0.02, 1.0  # a burst of writes becomes one
 BURST, REFILL_SECONDS = 8, 3.0  # limits the snapshots without a new checkpoint: each is a record on every node
 BLIND_SECONDS = 2.0  # between full scans without reliable events
 IDLE_FACTOR = 20  # scans that no event asked for take at most a twentieth of the time
-PRUNE_SECONDS_MIN = 0.5
+PRUNE_SECONDS_MIN, PRUNE_SECONDS_MAX = 0.5, 15.0  # while the newest snapshot lacks its copies
 FAILURE_SECONDS = 5.0
 LOAD_SECONDS = 60.0  # to fetch the listing that the watch continues; after that it reads the whole directory
 EVENT_BATCHES_MAX, HINTS_MAX = 32, 2_000  # beyond these, one full scan is cheaper
@@ -62,6 +64,7 @@ class _Request:
     full: bool
     ended: bool
     succeeded: bool
+    begins: bool = False  # a command starts after this update
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -82,6 +85,8 @@ class Watch:
         own = [index for index in known if Summary.of(index).watch == registration.id]
         parent = next((index for index in (*own, *known) if own or snapshot_id(index) == registration.parent), None)
         self.writer = streams.open(stream_of(registration.name), parent)
+        self.pruner = Pruner(context, self.writer, registration)
+        self._known = _highest_numbers(known)
         self.pending: dict[str, Reason] = {"": FIRST_SCAN}  # by relative path: why no snapshot has its current state
         self.trouble = NO_REASON  # why the last update committed nothing at all
         self.excluded: list[str] = []
@@ -90,7 +95,7 @@ class Watch:
         self._hints = {"": True}
         self._requests: list[_Request] = []
         self._wake, self._ended = asyncio.Event(), asyncio.Event()
-        self._stopping = self._has_events = self._saved = False
+        self._stopping = self._has_events = False
         self._retry_at = self._full_at = self._rested_at = 0.0
         self._prune_at, self._committed_at, self._allowed_at = math.inf, 0.0, 0.0
         self._reported = NO_REASON
@@ -119,13 +124,29 @@ class Watch:
                     await asyncio.sleep(min(0.2, max(0.01, self._retry_at - now)))
         return behind
 
+    async def expect_command(self, seconds: float) -> None:
+        """Scan, and then watch whether the command that is about to start reads the newest checkpoint."""
+        head = self.writer.head
+        if head is None or not Summary.of(head).checkpoint or self._ended.is_set():
+            return
+        request = _Request(full=False, ended=True, succeeded=False, begins=True)
+        self._requests.append(request)
+        self._wake.set()
+        try:
+            await asyncio.wait_for(request.done.wait(), seconds)
+        except TimeoutError:
+            request.begins = False  # the command may have read it before the scan ends
+
     async def stop(self, seconds: float) -> None:
         """End the watch, waiting a while for a running update. The stream stays."""
         self._stopping = True
         self._wake.set()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._ended.wait(), seconds)
-        await self._streams.close(self.writer, self._policy)
+        try:
+            await self.pruner.prune()
+        finally:
+            await self._streams.close(self.writer, self.pruner.policy())
 
     # --- the loop ---
 
@@ -133,18 +154,23 @@ class Watch:
         self._events = await in_thread(partial(Notifications, self.registration.path))
         try:
             self._snapshotter = await self._load()
-            while not self._stopping:
-                await self._sleep()
-                if self._requests or self._is_due():
-                    await self._update()
-                if time.monotonic() >= self._prune_at and not self._requests and not self._stopping:
-                    await self._prune()
+            self._progress = Progress(self._snapshotter.listing, self._known)
+            with closing(self._progress):
+                await self._loop()
         finally:
             self._stopping, self.pending = True, {"": Reason(Code.CANCELLED, "is no longer watched")}
             self._ended.set()
             self._events.close()
             for request in self._requests:
                 request.done.set()
+
+    async def _loop(self) -> None:
+        while not self._stopping:
+            await self._sleep()
+            if self._requests or self._is_due():
+                await self._update()
+            if time.monotonic() >= self._prune_at and not self._requests and not self._stopping:
+                await self._prune()
 
     def _is_due(self) -> bool:
         return bool(self._hints) or time.monotonic() >= min(self._retry_at, self._full_at)
@@ -209,10 +235,11 @@ class Watch:
                 self._find_lost()
             lazy = not (requests or self._snapshotter.lost) and began < self._allowed_at - BURST * REFILL_SECONDS
             update = await in_thread(partial(self._scan, is_full, settings, lazy))
-            self._saved |= update.saved
             if not update.trouble and not self._stopping:
                 await self._commit(update)
                 await self._remember()
+            if any(request.begins for request in requests):
+                await in_thread(self._expect_read)
         except MissingPartsError as error:
             self._mark_lost(error.digests)
             update = Update(trouble=Reason(Code.QUEUED, str(error)), retry_seconds=0.1)
@@ -233,7 +260,19 @@ class Watch:
         for folder, deep in self._snapshotter.rescans().items():
             hints[folder] = deep or hints.get(folder, False)
         is_full = is_full or bool(self.trouble)
-        return self._snapshotter.update({"": True} if is_full else hints, settings, lazy)
+        identity, entries = self._snapshotter.identity, self._progress.before_update()
+        update = self._snapshotter.update({"": True} if is_full else hints, settings, lazy)
+        self._progress.after_update(update, entries, is_replaced=identity not in ((), self._snapshotter.identity))
+        return update
+
+    def _expect_read(self) -> None:
+        """Runs in a thread."""
+        if (newest := self._newest_checkpoint()) is not None:
+            self._progress.expect_read(self.registration.path, newest)
+
+    def _newest_checkpoint(self) -> str | None:
+        index = self._snapshotter.listing.index
+        return max(index.checkpoints, key=lambda path: _recency(path, index.checkpoints[path]), default=None)
 
     def _schedule(self, update: Update, was_full: bool, interval_seconds: float) -> None:
         now, snapshotter, path = time.monotonic(), self._snapshotter, self.registration.path
@@ -286,7 +325,7 @@ class Watch:
             except (SporeError, TimeoutError, *DISK_ERRORS) as error:
                 why = f"is read completely, because its last snapshot is unavailable: {error}"
                 context.report(Report("warning", "watch_stalled", f"{registration.path} {why}"))
-        listing.changed = head is not None and Summary.of(head).watch != registration.id
+        listing.changed = head is not None and not self._is_current(head)
         tops = map(os.path.realpath, (context.directory, context.store.root))
         own = await in_thread(lambda: {os.path.relpath(top, registration.path) for top in tops})
         parts = Parts(context.blobstore, listing, self._add)
@@ -298,6 +337,13 @@ class Watch:
 
             snapshotter.is_shared = WatchedShares(context, self._shares, registration, self._access).take
         return snapshotter
+
+    def _is_current(self, head: Record) -> bool:
+        """Whether the snapshot that this watch continues may stand for the directory as long as that is unchanged."""
+        summary, registration = Summary.of(head), self.registration
+        if summary.watch == registration.id:
+            return True
+        return registration.is_attempt and snapshots_of(self._context.core.streams, registration.name)[:1] == [head]
 
     def _read(self, records: dict[Digest, Record], digest: Digest) -> bytes:
         """Return an index or a page, fetching it if necessary. Runs in a thread."""
@@ -338,49 +384,52 @@ class Watch:
         listing, head = self._snapshotter.listing, self.writer.head
         before = Summary.of(head) if head else Summary(line=self.registration.id, private_to="")
         if not (listing.changed or head is None or (before.partial and not update.partial)):
+            self._progress.unchanged()
             return
-        content, summary = await in_thread(partial(self._seal, before, update))
+        cause = self._progress.regression()
+        if cause is not None:
+            await self.pruner.protect(cause)
+        content, summary = await in_thread(partial(self._seal, before, update, cause))
         await self.writer.commit(content, [part.digest for part in listing.index.parts.values()], summary.meta())
-        listing.changed = self._saved = False
+        listing.changed = False
+        self._progress.committed()
         now = self._committed_at = time.monotonic()
         self.written_at = time.time()
         self._allowed_at = min(max(self._allowed_at, now) + REFILL_SECONDS, now + (BURST + 1) * REFILL_SECONDS)
         self._prune_at = min(self._prune_at, now + PRUNE_SECONDS_MIN)
+        if cause_between(before, summary) is not None:
+            await self.pruner.protect()  # so that `spore run` can tell the user, even if it ends at once
 
-    def _seal(self, before: Summary, update: Update) -> tuple[Accepted, Summary]:
+    def _seal(self, before: Summary, update: Update, cause: Cause | None) -> tuple[Accepted, Summary]:
         """Store the listing, and return the index and its description. Runs in a thread."""
         registration, listing, parts = self.registration, self._snapshotter.listing, self._snapshotter.parts
         index = listing.seal(parts.page)
         parts.confirm()
-        newest = max(index.checkpoints, key=lambda path: _recency(path, index.checkpoints[path]), default=None)
-        step = step_of(newest or "")
-        summary = Summary(
+        summary = replace(
+            self._progress.summary(before, self._newest_checkpoint(), cause),
             watch=registration.id,
-            line=before.line,
             generation=registration.generation,
-            save=before.save + self._saved,
+            command=registration.command,
             path=shortened(registration.path),
-            files=listing.files,
-            size=listing.size,
-            loose=max(0, listing.files - sum(map(listing.files_in, index.checkpoints))),
-            checkpoint="" if newest is None else shortened(newest or "."),
-            step=-1 if step is None else step,
             partial=int(update.partial),
             keep_last=registration.keep_last,
             private_to=owners_text(before.private_to, self._access.private_to),
         )
         return self._context.blobstore.accept_bytes(index.encode(), MODE), summary
 
-    def _policy(self, history: Sequence[Record]) -> list[Record]:
-        return watch_retention.kept(history, self.registration.keep_last, self._context.now_ms() / 1000)
-
     async def _prune(self) -> None:
         """Prune, and do so again until the newest snapshot is durable, because older ones are kept until then."""
         head, now = self.writer.head, time.monotonic()
         is_final = head is None or self._context.core.streams.is_durable(head)
-        self._prune_at = math.inf if is_final else now + max(PRUNE_SECONDS_MIN, (now - self._committed_at) / 4)
+        pause = min(PRUNE_SECONDS_MAX, max(PRUNE_SECONDS_MIN, (now - self._committed_at) / 4))
+        self._prune_at = math.inf if is_final else now + pause
         with suppress(SporeError, *DISK_ERRORS):  # the disk takes no writes; the next snapshot tries again
-            await self.writer.prune(self._policy)
+            await self.pruner.prune()
+
+
+def _highest_numbers(snapshots: Sequence[Record]) -> Summary:
+    summaries = [Summary(), *map(Summary.of, snapshots)]
+    return Summary(save=max(each.save for each in summaries), change=max(each.change for each in summaries))
 
 
 def _recency(path: str, saved_ns: int) -> tuple[bool, int]:

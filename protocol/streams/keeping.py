@@ -5,7 +5,7 @@ A policy describes its snapshots as `Point`s, and `choose` says which of them st
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -62,7 +62,6 @@ class Point:
     content: Hashable  # equal for snapshots with the same checkpoint; they count once
     time_ms: int
     progress: tuple[int, ...]  # higher is better
-    durable: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +71,7 @@ class Protected:
     point: Point
     hold: Hold
     recorded: bool
+    durable: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,11 @@ class Kept:
 
 
 def choose(
-    protected: Sequence[Protected], points: Sequence[Point], kept_anyway: Collection[Hashable], now_ms: int
+    protected: Sequence[Protected],
+    points: Sequence[Point],
+    kept_anyway: Collection[Hashable],
+    now_ms: int,
+    is_durable: Callable[[Record], bool],
 ) -> list[Kept]:
     """Return what regressions and age keep. `points` are newest first; `kept_anyway` has the last saves' contents.
 
@@ -101,16 +105,16 @@ def choose(
     A protected snapshot that is not durable displaces none, and stays only while it has a place among them.
     """
     ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
-    durable = [each for each in ranked if each.point.durable]
+    durable = [each for each in ranked if each.durable]
     taken = {*kept_anyway, *(each.point.content for each in durable)}
     rest = [(each.point, _kept(each)) for each in durable[PROTECTED_FIRST:]]
-    for point, kept in _by_age(points, now_ms):
+    for point, kept in _by_age(points, now_ms, is_durable):
         if point.content not in taken:
             taken.add(point.content)
             rest.append((point, kept))
     rest.sort(key=lambda each: each[0].progress, reverse=True)
     chosen = [*map(_kept, durable[:PROTECTED_FIRST]), *(kept for _, kept in rest)]
-    uploading = [each for each in ranked[:EXTRA_MAX] if not each.point.durable]
+    uploading = [each for each in ranked[:EXTRA_MAX] if not each.durable]
     return [*chosen[:EXTRA_MAX], *map(_kept, uploading)]
 
 
@@ -132,9 +136,9 @@ def _protection_rank(protected: Protected) -> tuple[tuple[int, ...], bool, int]:
 
 
 def _distinct(ranked: Iterable[Protected]) -> list[Protected]:
-    """Return the first durable and the first other protection of each content. The durable one makes that needless."""
+    """Return the best protection of each content, which is a durable one if there is any."""
     chosen: dict[Hashable, Protected] = {}
-    for each in sorted(ranked, key=lambda each: not each.point.durable):
+    for each in sorted(ranked, key=lambda each: not each.durable):
         chosen.setdefault(each.point.content, each)
     return sorted(chosen.values(), key=_protection_rank, reverse=True)
 
@@ -143,19 +147,21 @@ def _kept(protected: Protected) -> Kept:
     return Kept(protected.point.index, Rule.PROTECTED, protected.hold.until_ms, protected.hold)
 
 
-def _by_age(points: Sequence[Point], now_ms: int) -> list[tuple[Point, Kept]]:
+def _by_age(points: Sequence[Point], now_ms: int, is_durable: Callable[[Record], bool]) -> list[tuple[Point, Kept]]:
     """For an hour and a day, return the newest point that is that much older than the newest one, and its successor.
 
     The successor is the oldest point within the period. It must stay, because it is the next to reach that age.
     """
-    if not points:
+    if not points or now_ms >= points[0].time_ms + AGED_MS_MAX:
         return []
     newest_ms = min(points[0].time_ms, now_ms)
     until_ms = points[0].time_ms + AGED_MS_MAX
-    usable = [point for point in points if point.durable] if now_ms < until_ms else []
     found = []
     for rule, period_ms in ((Rule.HOUR_OLDER, HOUR_MS), (Rule.DAY_OLDER, DAY_MS)):
-        older = [point for point in usable if newest_ms - point.time_ms >= period_ms]
-        within = [point for point in usable if newest_ms - point.time_ms < period_ms]
-        found += [(point, Kept(point.index, rule, until_ms)) for point in (*older[:1], *within[-1:])]
+        older = [point for point in points if newest_ms - point.time_ms >= period_ms]
+        within = [point for point in reversed(points) if newest_ms - point.time_ms < period_ms]
+        for candidates in (older, within):
+            point = next((each for each in candidates if is_durable(each.index)), None)
+            if point is not None:
+                found.append((point, Kept(point.index, rule, until_ms)))
     return found

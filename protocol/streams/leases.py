@@ -77,6 +77,11 @@ def next_stamp(ctx: Context, run: str, starts_term: bool) -> Hlc:
     return max(last + TERM, ctx.now_ms << COUNTER_BITS) if starts_term else last + 1
 
 
+def is_outnumbered(present: int, absent: int) -> bool:
+    """Whether the persistent nodes that are out of reach are enough to have let another attempt begin."""
+    return absent > present
+
+
 def written(ctx: Context, run: str, lease: Lease, starts_term: bool = False) -> Declare:
     """Return the event that writes a lease."""
     return Declare(0, LEASES + run, lease.meta(), next_stamp(ctx, run, starts_term))

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from protocol.composites import Position, parent_of, position_of, retirement_name, retirement_of
 from protocol.names import called
 from protocol.shares.records import is_shared
+from protocol.streams import pruning
 from protocol.streams.leases import Result, current_lease
 from protocol.streams.summary import Summary, short_name, stream_of
 from protocol.streams.view import StreamView
@@ -62,16 +63,12 @@ def result_for(view: StreamView, name: str, index: Record, term: Hlc = 0) -> Res
 
 def history_of(view: StreamView, head: Record) -> list[Record]:
     """Return a snapshot and its kept ancestors whose parts all have records, newest first."""
-    snapshots = [index for index in view.snapshots(called(head.name)) if not is_shared(index)]
-    parents = _Parents(view, [head, *snapshots])
-    last_of = parents.ancestry(position_of(head.name))
-    distance = {epoch: at for at, epoch in enumerate(last_of)}
-    ancestors: dict[tuple[int, int], Record] = {}
-    for index in snapshots:
-        epoch, number = position_of(index.name)
-        if number <= last_of.get(epoch, -1) and view.whole(index) is not None:
-            ancestors[distance[epoch], -number] = index
-    return [ancestors[key] for key in sorted(ancestors)]
+    epochs = view.epochs(called(head.name))
+    history: list[Record] = []
+    for name, last in pruning.ancestors(epochs, position_of(head.name)).items():
+        complete = pruning.complete_indexes(epochs[name]) if name in epochs else {}
+        history += [index for number, index in reversed(complete.items()) if number <= last]
+    return history
 
 
 def _continues(index: Record, result: Result, parents: _Parents) -> bool:

@@ -5,12 +5,12 @@ Only the writer sees the others (`protocol.holds.Cause`), and it records their p
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from protocol.holds import Cause
-from protocol.steps import series_key
-from protocol.streams.summary import Summary
+from protocol.steps import series_key, step_of
+from protocol.streams.summary import Summary, shortened
 from protocol.values import Record
 
 LOST_FILES_MIN = 2  # one file may be a lock or a marker
@@ -53,6 +53,46 @@ def cause_between(before: Summary, after: Summary) -> Cause | None:
     if lost_checkpoints(before, after) or lost_files(before, after) or lost_bytes(before, after):
         return Cause.SHRANK
     return None
+
+
+def saved_lower_step(earlier: Mapping[str, int], now: Mapping[str, int]) -> bool:
+    """Whether a new checkpoint has a lower step than the previous save of its series, which may still be there.
+
+    Both arguments map the paths of checkpoints to the times at which they were saved.
+    """
+    last_steps: dict[str, int] = {}
+    for path in sorted(earlier, key=lambda path: (earlier[path], step_of(path) or 0)):
+        if (step := step_of(path)) is not None:
+            last_steps[series_key(path)] = step
+    new_steps: dict[str, int] = {}
+    for path in sorted(now.keys() - earlier.keys()):
+        if (step := step_of(path)) is not None:
+            new_steps[series_key(path)] = max(step, new_steps.get(series_key(path), step))
+    return any(step < last_steps.get(series, step) for series, step in new_steps.items())
+
+
+def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
+    """Return the checkpoints that a trainer may read to resume from `newest`: its step's, and those without a step."""
+    return [path for path in checkpoints if step_of(path) in (None, step_of(newest))]
+
+
+def trained_after(before: Summary, after: Summary, cause: Cause | None) -> int:
+    """Return a snapshot's `trained`. `cause` is the regression that its writer has seen."""
+    has_restarted = cause in (Cause.NOT_RESUMED, Cause.STEP_FELL) or step_fell(before, after)
+    earlier = 0 if has_restarted or not before.checkpoint else before.trained or before.save
+    return max(1, earlier + (after.save != before.save)) if after.checkpoint else 0
+
+
+def cause_at_start(before: Summary, path: str, command: str, again: bool) -> Cause | None:
+    """Return the regression that an attempt is by starting, given the snapshot that it continues."""
+    if again:
+        return Cause.STARTED_AGAIN
+    return Cause.NAME_TAKEN if belongs_to_another(before.path, before.command, path, command) else None
+
+
+def belongs_to_another(known_path: str, known_command: str, path: str, command: str) -> bool:
+    """Whether a run was written from another directory or by another command. An older release states no command."""
+    return known_path != shortened(path) or known_command not in ("", command)
 
 
 def regressions_in(history: Sequence[Record]) -> list[Regression]:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
 from functools import lru_cache
+from hashlib import blake2b
+from itertools import takewhile
 
 from protocol.clock import stamp_ms
 from protocol.composites import Meta, position_of
@@ -12,6 +16,8 @@ from protocol.values import Record
 
 TEXT_BYTES_MAX = 160  # per path; all fields together have 780 bytes
 OWNERS_MAX = 8
+COMMAND_CHARACTERS_MAX = 32
+_PLAIN_WORD = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./+-]*")
 _ALWAYS = ("size", "files", "private_to")
 
 
@@ -66,6 +72,14 @@ def shortened(path: str) -> str:
     return (
         encoded.decode() if len(encoded) <= TEXT_BYTES_MAX else "…" + encoded[-TEXT_BYTES_MAX:].decode(errors="ignore")
     )
+
+
+def command_of(words: Sequence[str]) -> str:
+    """Identify a command line. It may contain secrets, so the text has only the words before the first option."""
+    digest = blake2b("\0".join(words).encode(errors="replace"), digest_size=4).hexdigest()
+    plain = takewhile(lambda word: _PLAIN_WORD.fullmatch(word) is not None, words[:2])
+    names = " ".join(word.rpartition("/")[2] for word in plain)
+    return f"{digest} {names[:COMMAND_CHARACTERS_MAX]}".rstrip()
 
 
 def stream_of(name: str) -> str:

@@ -6,7 +6,7 @@ Each rule is one function. A history is one snapshot followed by its ancestors, 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from protocol.clock import stamp_ms
@@ -57,10 +57,9 @@ class WatchPolicy:
         """Return the snapshots to keep with their rules, the strongest rule first. A snapshot may appear twice."""
         count = self._keep_last or KEEP_LAST
         saves = last_saves(history, count)
-        points = [self.point(index) for index in history]
         recent = {content_of(index) for index in (*history[:1], *saves)}
-        aged = points[:1] + [point for point in points[1:] if keeps_by_age(point.index)]
-        extra = keeping.choose(self.protected, aged, recent, self._now_ms)
+        aged = [*history[:1], *filter(keeps_by_age, history[1:])]
+        extra = keeping.choose(self.protected, list(map(point_of, aged)), recent, self._now_ms, self._is_durable)
         return [
             *(Kept(index, Rule.CURRENT) for index in self._current),
             *self._held(),
@@ -76,9 +75,6 @@ class WatchPolicy:
     def decisions(self) -> list[Declare]:
         """Return the events that record new protections and release surplus ones. Post them before pruning."""
         return keeping.changes(self.protected, self.explain(self._history))
-
-    def point(self, index: Record) -> Point:
-        return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), self._is_durable(index))
 
     def _is_durable(self, index: Record) -> bool:
         if index.name not in self._durable:
@@ -98,14 +94,16 @@ class WatchPolicy:
         """Return the recorded protections, and those that nobody has decided on yet."""
         protected = []
         for index, hold in self._snapshots(lambda hold: not hold.label):
-            protected.append(Protected(self._protected_point(index, hold), hold, recorded=True))
+            protected.append(self._with_hold(index, hold, recorded=True))
         decided: set[Position] = {hold.position for hold in self._holds if not hold.label}
         for history, cause, since_ms in self._regressions(suspects):
+            if cause is Cause.STEP_FELL and any(_same_step(each, history[0]) for each in protected):
+                continue  # the trainer has now deleted the checkpoint that it ignored earlier
             for index in self._with_durable_ancestor(history):
                 hold = holding.protection(index, cause, max(since_ms, stamp_ms(index.hlc)))
                 if hold.position not in decided and hold.is_active(self._now_ms):
                     decided.add(hold.position)
-                    protected.append(Protected(self._protected_point(index, hold), hold, recorded=False))
+                    protected.append(self._with_hold(index, hold, recorded=False))
         return protected
 
     def _regressions(self, suspects: Iterable[Suspect]) -> Iterator[tuple[Sequence[Record], Cause, int]]:
@@ -119,13 +117,22 @@ class WatchPolicy:
         durable = next(filter(self._is_durable, history), None)
         return list(dict.fromkeys(filter(None, (*history[:1], durable))))
 
-    def _protected_point(self, index: Record, hold: Hold) -> Point:
+    def _with_hold(self, index: Record, hold: Hold, recorded: bool) -> Protected:
         """Two snapshots with the same checkpoint differ in the files that were deleted after each."""
-        point = self.point(index)
-        if hold.cause not in (Cause.SHRANK, Cause.MOUNT_CHANGED):
-            return point
-        content = (point.content, Summary.of(index).change)
-        return Point(index, content, point.time_ms, point.progress, point.durable)
+        point = point_of(index)
+        if hold.cause in (Cause.SHRANK, Cause.MOUNT_CHANGED):
+            point = replace(point, content=(point.content, Summary.of(index).change))
+        return Protected(point, hold, recorded, self._is_durable(index))
+
+
+def _same_step(protected: Protected, index: Record) -> bool:
+    """Whether a durable snapshot with more saves behind it has the same newest checkpoint as a later one."""
+    earlier, later = Summary.of(protected.point.index), Summary.of(index)
+    return protected.durable and earlier.checkpoint == later.checkpoint and earlier.trained > later.trained
+
+
+def point_of(index: Record) -> Point:
+    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index))
 
 
 def content_of(index: Record) -> Hashable:

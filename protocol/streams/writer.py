@@ -199,6 +199,10 @@ class EpochWriter:
         if epoch == self.epoch:
             self._unindexed = {added for added in sorted(self._unindexed) if added > number}
 
+    def has_written(self, index: Record) -> bool:
+        """Whether a snapshot belongs to the epoch that this writer is writing."""
+        return position_of(index.name).epoch == self.epoch
+
     def abandon(self) -> None:
         """Give up the snapshot that was being built, so that its parts may be pruned."""
         self._unindexed = set()

@@ -21,6 +21,7 @@ INDEX_ROWS_MAX = 128  # about 20 KiB, so that a typical index fits into its WAL 
 PAGE_ROWS = 10_000  # about 500 KiB compressed, and 10 MB while it is parsed
 PAGE_BYTES_MAX = 256 << 20  # uncompressed; 10,000 of the longest paths with every byte escaped take 180 MB
 MERGE_RATIO = 4
+REWRITTEN_MAX = 1_000  # enough to tell whether more than a few logs have changed
 GZIP = 31  # zlib's `wbits` for the gzip container
 
 
@@ -40,6 +41,8 @@ class Listing:
         self.files = self.size = 0
         self.live_bytes: dict[int, int] = defaultdict(int)  # by part: how much of it the entries still use
         self.changed = False  # by more than stamps and the times of directories; the caller resets it
+        self.rewritten: set[str] = set()  # files that were added or removed or have other content; likewise
+        self.remounted = False  # a directory has become a mount point, or has ceased to be one; likewise
         self._users: dict[int, set[str]] = defaultdict(set)  # by part: the directories that may use it
         self._upper: list[set[str]] = []  # the paths in each stored layer but the lowest
         self._recent: set[str] | None = set()  # the paths that no stored layer has yet; None means most of them
@@ -77,6 +80,11 @@ class Listing:
         """Count the files and symlinks at or below a path."""
         return sum(path not in self.folders for path, _ in self._rows_below(top)) if top in self.folders else 1
 
+    def size_of(self, top: str) -> int:
+        """Return the bytes of the files at or below a path."""
+        entries = self.below(top) if top in self.folders else filter(None, [self.get(top)])
+        return sum(entry.size for entry in entries)
+
     def using(self, numbers: Collection[int]) -> list[Entry]:
         """Return the files that have content in these parts."""
         found = []
@@ -96,6 +104,9 @@ class Listing:
         else:
             self._count(old, folder, -1)
             self.changed |= old.mode != entry.mode if entry.type == "d" else old[2:] != entry[2:]
+            self.remounted |= entry.type == "d" and old.stamp != entry.stamp
+        if entry.type != "d" and (old is None or old.text != entry.text):
+            self._note_rewritten(entry.path)
         rows[name] = encode(entry)
         self._count(entry, folder, 1)
         self._note(entry.path)
@@ -110,7 +121,8 @@ class Listing:
             folder, _, name = each.rpartition("/")
             self._count(decode(each, its_row), folder, -1)
             del self.folders[folder][name]
-            self.folders.pop(each, None)
+            if self.folders.pop(each, None) is None:
+                self._note_rewritten(each)
             self._note(each)
         self.changed = True
 
@@ -121,6 +133,10 @@ class Listing:
             if number != HOLE:
                 self.live_bytes[number] += sign * footprint(entry.path, length)
                 self._users[number].add(folder)
+
+    def _note_rewritten(self, path: str) -> None:
+        if len(self.rewritten) < REWRITTEN_MAX:
+            self.rewritten.add(path)
 
     def _note(self, path: str) -> None:
         if self._recent is not None:
