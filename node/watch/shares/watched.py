@@ -15,12 +15,13 @@ from node.ingest.checkpoints.proofs import NAMES_A_RANK, is_share, proof_of
 from node.runtime.context import AgentContext
 from node.watch.access import Access
 from node.watch.capture import CHANGING, SECOND_NS, Deferred, Settings
-from node.watch.checkpoints import has_writer, is_log, step_of
+from node.watch.checkpoints import has_writer, is_log
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shared, Shares
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.shares.records import Job, Proof, Share
+from protocol.steps import step_of
 from protocol.streams.sharing import RetiredSaveError, next_count, on_disk_text, slack_ms
 from protocol.streams.summary import owners_text, stream_of
 from protocol.streams.watch_retention import KEEP_LAST
@@ -133,7 +134,7 @@ class WatchedShares:
         times = [self._seen_ns[unit], folder.lstat().st_mtime_ns, *files.mtimes_ns]
         since_ns = max(self._registration.job_ns, 0 if has_grown else last_ns + 1)
         began_ms = min((each for each in times if each >= since_ns), default=since_ns) // 10**6
-        was_down = step_of(name) is None and not has_grown and self._started_ns > (last_ns or files.mtime_ns)
+        was_down = step_of(unit) is None and not has_grown and self._started_ns > (last_ns or files.mtime_ns)
         slack = slack_ms(None if has_grown or not before else files.mtime_ns // 10**6 - last_ns // 10**6, was_down)
         share = Share(began_ms=began_ms, saved_ms=files.mtime_ns // 10**6, slack_ms=slack, **proof._asdict())
         if not job.host:

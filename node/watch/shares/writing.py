@@ -21,12 +21,13 @@ from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.runtime.context import AgentContext
 from node.streams.writer import StreamError, ask_put, release, wal_space
 from node.watch.access import FILE_FLAGS, Access
-from node.watch.checkpoints import is_log, step_of
+from node.watch.checkpoints import is_log
 from node.watch.content import BLOCK_BYTES, blocks
 from node.watch.parts import MODE, Parts
 from node.watch.scan import stamp_of
 from protocol.errors import Code, Reason, SporeError
 from protocol.shares.records import Job, Share
+from protocol.steps import step_of
 from protocol.streams.sharing import SMALL_BYTES, ShareWriter
 from protocol.values import Record
 from storage.archive.tree import Tree
@@ -111,7 +112,8 @@ class ShareUpload:
         else:
             # A hard link does not protect a file from a trainer that saves into the same directory again.
             limit = self._context.fleet.routing_for(self._context.node).copy_max_bytes
-            number, text = self._parts.file(fd, path, status, size if step_of(self.writer.name) is None else limit)
+            is_reused = step_of(self.writer.name.rpartition("/")[2]) is None
+            number, text = self._parts.file(fd, path, status, size if is_reused else limit)
             extents = ((number, 0, size),)
         after = os.fstat(fd)
         if (after.st_size, after.st_mtime_ns) != (size, status.st_mtime_ns) and not is_log(member.path):

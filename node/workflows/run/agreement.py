@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -24,13 +24,14 @@ from node.workflows.restore.workflow import LOCAL_CODES
 from node.workflows.run import unshared
 from node.workflows.run.meeting import TEXT_MAX, Meeting, Note
 from node.workflows.run.resume import FORCE, RETRY_SECONDS, Resumption
-from node.workflows.run.saves import Saves, newest_step, series_of, shares_in
+from node.workflows.run.saves import Saves, newest_step, shares_in
 from protocol.errors import Code, SporeError, code_of
 from protocol.shares.records import Job
+from protocol.streams.save_order import has_advanced
 from storage.portable.shares import Row
 from storage.snapshots.entries import ASIDE
+from storage.snapshots.listing import Listing
 
-LATER_SECONDS = 5.0  # the hosts finish one save within this time; a later checkpoint of its name is another one
 STARTUP_SAVES_MAX = 2  # a job that dies early may leave this many saves of which none is usable
 
 Choice = dict[str, Any]  # has `saves`, `snapshot` or `step`; with none of them, the hosts start from what they have
@@ -97,10 +98,10 @@ class Agreement:
         continued = resumption.restore(self.known["absent"], self.known["here"], {row["path"] for row in rows})
         if not rows:
             return Start(continued)
-        shared = {row["path"]: row["time"] + LATER_SECONDS for row in reversed(rows)}
-        found = (each for each in checkpoints_in(resumption.folder) if each.whole)
-        local = {each.path: each.saved_ns for each in found if each.saved_ns / 1e9 > shared.get(each.path, 0)}
-        while saves := self._choose_saves(local):
+        shared = {row["path"] for row in rows}
+        local = [each.path for each in checkpoints_in(resumption.folder) if each.whole and each.path not in shared]
+        listing = self._listing_of(self._snapshot())
+        while saves := self._choose_saves(listing, local):
             why = self._attempt(lambda aside: self._saves.restore(saves, 0, False, resumption.force, aside))
             if not why:
                 return Start(continued, saves[0]["path"])
@@ -134,15 +135,21 @@ class Agreement:
 
     # --- choosing ---
 
-    def _choose(self, offers: list[Note]) -> Choice:
-        resumption = self.resumption
-        snapshot = next((row for row in resumption.snapshots() if row["available"]), None)
-        plain: dict[str, int] = {}
+    def _snapshot(self) -> Row | None:
+        return next((row for row in self.resumption.snapshots() if row["available"]), None)
+
+    def _listing_of(self, snapshot: Row | None) -> Listing:
+        """Read a snapshot's listing, if it has checkpoints. Every host reads it again if the snapshot is chosen."""
         if snapshot is not None and snapshot["checkpoint"]:
-            with suppress(SporeError):  # every host reads the listing again, if it is chosen
-                source = Source(resumption.directory, resumption.name, snapshot["snapshot"])
-                plain = source.listing().index.checkpoints
-        if saves := self._choose_saves(plain):
+            with suppress(SporeError):
+                return Source(self.resumption.directory, self.resumption.name, snapshot["snapshot"]).listing()
+        return Listing()
+
+    def _choose(self, offers: list[Note]) -> Choice:
+        snapshot = self._snapshot()
+        listing = self._listing_of(snapshot)
+        plain = listing.index.checkpoints
+        if saves := self._choose_saves(listing):
             return {"saves": [row["id"] for row in saves]}
         names_ranks = any(NAMES_A_RANK.search(path.rpartition("/")[2]) for path in plain)
         if names_ranks or any(offer.steps for offer in offers[1:]):
@@ -162,19 +169,15 @@ class Agreement:
             raise self._cannot("its hosts have no step in common; let the script keep at least two checkpoints")
         return {"step": max(common, default=-1)}
 
-    def _choose_saves(self, plain: dict[str, int]) -> list[Row]:
-        """Return the saves to resume from. `plain` has the times of the checkpoints that a single host wrote."""
+    def _choose_saves(self, listing: Listing, local: Collection[str] = ()) -> list[Row]:
+        """Return the saves to resume from, or none if a plain checkpoint in `listing` or `local` replaces them."""
         resumption, told = self.resumption, False
         until = time.monotonic() + resumption.seconds
         while True:
             rows = self._saves.rows()
             saves = newest_step(rows, self._failed)
             newest = saves[0] if saves else next(iter(rows), None)
-            if newest is None or any(
-                series_of(path) == series_of(newest["path"])
-                and saved_ns / 1e9 > newest["time"] + LATER_SECONDS * (path == newest["path"])
-                for path, saved_ns in plain.items()
-            ):
+            if newest is None or self._is_replaced(newest, listing, local):
                 return []
             skipped = rows[: rows.index(saves[0])] if saves else rows
             doubt = _doubt(skipped, bool(saves), resumption.absent())
@@ -191,6 +194,17 @@ class Agreement:
                 resumption.say(f"waiting up to {resumption.seconds:g} s: {doubt}")
             told = True
             time.sleep(RETRY_SECONDS)
+
+    def _is_replaced(self, save: Row, listing: Listing, local: Collection[str]) -> bool:
+        """Whether a single host has continued the run since a save, and has written a checkpoint of its own."""
+        if not save.get("continued", True):
+            return False
+        advanced = {path for path in (*listing.index.checkpoints, *local) if has_advanced(path, save["path"])}
+        if advanced == {save["path"]} and save["available"]:
+            with suppress(SporeError):  # the restore reports why the save cannot be read
+                return not self._saves.is_copy(save, listing)
+            return False
+        return bool(advanced)
 
     def _after_failure(self, saves: list[str], why: str) -> None:
         """Pause before the next choice. A destroyed node counts as a holder for a few more seconds."""

@@ -23,21 +23,17 @@ from node.ingest.checkpoints.formats import DamagedError, opened, read_whole
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.watch.checkpoints import checkpoints_in, step_of
+from node.watch.checkpoints import checkpoints_in, is_log
 from node.workflows.restore.publication import Aside, private_folder
 from node.workflows.run.resume import BEST
 from protocol.errors import Code
+from protocol.steps import series_key, step_of
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Download, Needs, Row, clashes, needs_of
 from storage.snapshots.entries import RESTORING
+from storage.snapshots.listing import Listing
 
 SAVES_MAX = 16  # per step, such as `model/step-5` and `optimizer/step-5`; their ids must fit into a note
-
-
-def series_of(path: str) -> str:
-    """Return what a checkpoint's path has in common with those of the other steps."""
-    folder, _, name = path.rpartition("/")
-    return f"{folder}/{re.sub(r'[0-9]+(?:[.][0-9]+)?', '#', name)}"
 
 
 def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]:
@@ -53,7 +49,7 @@ def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]
 
 
 def _series_in(saves: Sequence[Row]) -> set[str]:
-    return {series_of(row["path"]) for row in saves if not BEST.search(row["path"].rpartition("/")[2])}
+    return {series_key(row["path"]) for row in saves if not BEST.search(row["path"].rpartition("/")[2])}
 
 
 def _usable_steps(rows: Sequence[Row], without: Collection[str]) -> Iterator[list[Row]]:
@@ -92,6 +88,14 @@ class Saves:
         for row in rows:
             aside.move(later_than(self.folder, row["path"]))
             point_trackers(self.folder, row["path"])
+
+    def is_copy(self, row: Row, listing: Listing) -> bool:
+        """Whether a snapshot has nothing but a whole save's own files at that save's path, apart from logs."""
+        with Client(self.directory) as client:
+            files = client.ask("save_files", name=row["name"], version=row["digest"])
+        saved = {(f"{row['path']}/{file['path']}", file["blake3"]) for file in files}
+        entries = (entry for entry in listing.below(row["path"]) if entry.type == "f" and not is_log(entry.path))
+        return all((entry.path, entry.text) in saved for entry in entries)
 
     def _best_of(self, row: Row) -> Row | None:
         """Return the save that the Hugging Face Trainer loads at its end, if it is an earlier one."""
@@ -192,11 +196,13 @@ def _merge(staged: Path, target: Path) -> None:
 
 def later_than(folder: Path, path: str) -> list[str]:
     """Return the checkpoints that a trainer would prefer to `path`, including directories that it has only created."""
+    while "/" in path and step_of(path.rpartition("/")[2]) is None:  # as in `step_5/actor`
+        path = path.rpartition("/")[0]
     step, parent = step_of(path), path.rpartition("/")[0]
     if step is None or not (folder / parent).is_dir():
         return []
     beside = (str(Path(parent, name)) for name in os.listdir(folder / parent))
-    return sorted(each for each in beside if series_of(each) == series_of(path) and (step_of(each) or 0) > step)
+    return sorted(each for each in beside if series_key(each) == series_key(path) and (step_of(each) or 0) > step)
 
 
 def point_trackers(folder: Path, path: str) -> None:
@@ -208,7 +214,7 @@ def point_trackers(folder: Path, path: str) -> None:
         return
     target = folder / path
     for link in (target.with_name(name) for name in ("latest", "last") if name != target.name):
-        if link.is_symlink() and series_of(os.path.basename(os.readlink(link))) == series_of(target.name):
+        if link.is_symlink() and series_key(os.path.basename(os.readlink(link))) == series_key(target.name):
             link.unlink()
             link.symlink_to(target.name)
     if any(target.glob("*mp_rank_*_model_states.pt")) and not target.with_name("latest").is_dir():

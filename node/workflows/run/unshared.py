@@ -14,13 +14,14 @@ from pathlib import Path
 
 from node.host.atomic_files import replace_file
 from node.ingest.checkpoints.formats import DamagedError, parse_json, read_whole
-from node.watch.checkpoints import Found, checkpoints_in, step_of
+from node.watch.checkpoints import Found, checkpoints_in
 from node.workflows.restore.plan import is_copy_of
 from node.workflows.restore.publication import Aside, private_folder
 from node.workflows.restore.source import Source
 from node.workflows.restore.staging import Staging
 from node.workflows.run.resume import BEST, LATEST
 from node.workflows.run.saves import later_than, point_trackers
+from protocol.steps import series_key, step_of
 from storage.snapshots.entries import RESTORING
 from storage.snapshots.listing import Listing
 
@@ -60,9 +61,10 @@ def newest_in(listing: Listing) -> list[str]:
     """Return the checkpoints of a snapshot's newest step, and those named `last`. Without steps, return all."""
     saved = listing.index.checkpoints
     numbered = [path for path in saved if step_of(path) is not None and not BEST.search(path.rpartition("/")[2])]
-    newest = max(numbered, key=lambda path: (saved[path], step_of(path)), default=None)
-    if newest is None:
+    if not numbered:
         return sorted(saved, key=saved.__getitem__)
+    series = series_key(max(numbered, key=saved.__getitem__))  # the steps of different series cannot be compared
+    newest = max((path for path in numbered if series_key(path) == series), key=lambda path: step_of(path) or 0)
     last = [path for path in saved if step_of(path) is None and LATEST.search(path.rpartition("/")[2])]
     return [*last, *(path for path in numbered if step_of(path) == step_of(newest) and path != newest), newest]
 
