@@ -70,10 +70,16 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
         if is_replaced and kind is not None and kind.expire_after_seconds is not None:
             is_surplus |= age_ms > kind.expire_after_seconds * 1000 and view.members.policies_agree()
         is_wanted = view.is_declared(save.name) or in_filter(on_disk, save.name.rpartition("/")[2])
+        is_surplus &= 0 in save.indexes or age_ms > LATE_SHARE_MS or not _may_be_newest(save, saves)
         if is_surplus and not (is_wanted and save.is_whole and not versions[save.name]) and _key(save) not in kept:
             yield save
         newer_whole += save.is_whole
         versions[save.name] += save.is_whole
+
+
+def _may_be_newest(save: Save, saves: Sequence[Save]) -> bool:
+    """Whether a save may belong to a new job, whose first host has not stated its generation yet."""
+    return not any(other.terms.job == save.terms.job and 0 in other.indexes for other in saves)
 
 
 def _may_be_whole(view: StreamView, save: Save, whole: Sequence[Save]) -> bool:

@@ -21,9 +21,12 @@ from protocol.composites import (
 from protocol.effects import Source
 from protocol.errors import Code, SporeError
 from protocol.events import Put
+from protocol.fleet import RESERVED_KIND
 from protocol.names import check_name
 from protocol.placement.lanes import filter_of
 from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
+from protocol.shares.saves import GENERATION, WATCH_GENERATION
+from protocol.streams import save_order
 from protocol.streams.view import StreamView
 from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
 from protocol.values import JOB_NODES, LANE, ROTATED_MARK, SAVED, STAND_IN, Digest, State, number_in, text_in
@@ -146,13 +149,27 @@ class ShareWriter:
         share = replace(share, job=job.id, hosts=job.hosts, world=job.world, ranks=str(Numbers.of(job.ranks)))
         saved = saved_stamp(self._replaced) if self._replaced else self._ordered_ms(share.saved_ms) << COUNTER_BITS
         meta = (*share.meta(), (NEEDS, str(numbers)), (SAVED, saved), *self._meta(0))
+        if not job.host:
+            meta = (*meta, *self._ancestry(stamp_ms(saved)))
         return Put(0, index_name(self.name, self._allocate()), digest, blake3, size, MODE, source, meta=meta)
 
+    def _ancestry(self, time_ms: int) -> Meta:
+        """Return the fields with which the first host orders its save. An index that replaces another keeps them."""
+        if self._replaced is not None:
+            return tuple(field for field in self._replaced.meta if field[0] in (GENERATION, WATCH_GENERATION))
+        view, run = self.view, save_order.run_of(self.name)
+        lease = view.ctx.current(f"{RESERVED_KIND}/runs/{run}")
+        has_lease = lease is None or lease.origin == view.ctx.node
+        generation = save_order.next_generation(view.saves_below(run), self.job.id, time_ms, view.ctx.now_ms, has_lease)
+        snapshots = view.snapshots(run) if "/" in run else []
+        return (GENERATION, generation), (WATCH_GENERATION, save_order.watch_generation(snapshots))
+
     def _ordered_ms(self, saved_ms: int) -> int:
-        """Return the time by which a share is ordered: this host's, plus the lead of the clocks that it has seen.
+        """Return the time that orders a share in its generation: this host's, plus the lead of the clocks it has seen.
 
         A known share that is dated in the future was saved earlier, by a faster clock, so this one must rank above it.
-        The host keeps that lead for the job's other saves, which may be recorded in any order.
+        The host keeps that lead for the job's other saves, which may be recorded in any order. Older releases order
+        all saves by this time.
         """
         ctx, saved_ms = self.view.ctx, min(saved_ms, self.view.ctx.now_ms)
         leads, dates = [], []

@@ -28,6 +28,7 @@ class TrueSave:
     records: list[Record] = field(default_factory=list)  # as they were promised
     outside: dict[Digest, int] = field(default_factory=dict)  # the copies outside the job at that time
     is_retired: bool = False
+    heard_of: set[str] = field(default_factory=set)  # the jobs of which its first host knew a save when it committed
 
     @property
     def folder(self) -> str:
@@ -35,8 +36,8 @@ class TrueSave:
 
 
 class SaveRules:
-    def __init__(self, oracle: Oracle, clocks_differ: bool = False) -> None:
-        self.oracle, self._clocks_differ = oracle, clocks_differ
+    def __init__(self, oracle: Oracle) -> None:
+        self.oracle = oracle
         self.saves: list[TrueSave] = []
         self._shares: dict[Digest, tuple[TrueSave, int]] = {}  # by the digest of the index: the save and the host
         self._retired: set[tuple[str, str]] = set()  # names and epochs
@@ -45,10 +46,14 @@ class SaveRules:
     def committing(self, index: Digest, save: TrueSave, host: int) -> None:
         self._shares[index] = save, host
 
+    def committed(self, index: Digest) -> TrueSave:
+        return self._shares[index][0]
+
     def may_outrank(self, save: TrueSave, other: TrueSave) -> bool:
-        """Whether nodes may take a save for the later one. A job may not have heard of the previous job's last save."""
-        is_unordered = self._clocks_differ and save.job != other.job
-        return is_unordered or self.saves.index(save) > self.saves.index(other)
+        """Whether nodes may take a save for the later one. Nothing orders two jobs that never heard of each other."""
+        if self.saves.index(save) > self.saves.index(other):
+            return True
+        return save.job != other.job and save.job not in other.heard_of
 
     # --- what nodes report ---
 

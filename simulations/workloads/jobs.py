@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from protocol.events import Declare
 from protocol.fleet import MIB
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
@@ -72,7 +73,7 @@ class Jobs:
     def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.env, self.nodes, self.options = env, nodes, options
         self.random = Random(f"{seed}/jobs")
-        self.rules = SaveRules(env.oracle, bool(options.skew_ms_max or options.clock_ms_max))
+        self.rules = SaveRules(env.oracle)
         self._stream_rules = SnapshotRules(env.oracle)
         self.runs = [self._draw_run(number) for number in range(options.jobs)]
         self._common = self.random.randbytes(32)  # a file that is the same in every save, such as a tokenizer
@@ -83,6 +84,8 @@ class Jobs:
             return Run(f"checkpoint/checkpoints/run{number}", 0)
         if self.random.random() < 0.3 and not (self.options.skew_ms_max or self.options.clock_ms_max):
             return Run(f"watch/run{number}", self.random.randint(1, 2), is_counted=True)
+        if self.random.random() < 0.5:
+            return Run(f"watch/run{number}", self.random.randint(1, 2))
         return Run(f"checkpoint/checkpoints/run{number}", self.random.choice((0, 1, 1, 2)))
 
     def schedule(self) -> None:
@@ -107,6 +110,8 @@ class Jobs:
         nodes = self.random.sample(free, self.random.randint(2, min(HOSTS_MAX, len(free))))
         run.attempts += 1
         run.hosts = hosts_of(f"attempt {run.attempts}", nodes, self.random.randint(1, 2))
+        if run.folder.startswith("watch/"):
+            run_program(nodes[0], declare([Declare(0, f"spore/runs/{run.folder}", (("state", "running"),))]))
         if world:
             nodes[0].count_hit("job_restarted" if world == run.hosts[0].job.world else "job_resized")
         newest = self._newest(nodes[0], run)
@@ -219,9 +224,18 @@ class Jobs:
                 accepted((yield [writer.add(digest, digest, size, node.spool(digest, size))]))
         index = self.random.randbytes(32)
         self.rules.committing(index, save, host)
+        if not host:
+            self._note_ancestry(save, writer.view.saves_below(save.folder))
         self._stream_rules.digests.add(index)
         put = writer.index(index, index, INDEX_BYTES, node.spool(index, INDEX_BYTES), list(save.files[host]), share)
         accepted((yield [put]))
+
+    def _note_ancestry(self, save: TrueSave, known: list[Save]) -> None:
+        """Tell the oracle the jobs that a save descends from, directly or through another."""
+        for each in known:
+            if 0 in each.indexes:
+                ancestor = self.rules.committed(each.indexes[0].digest)
+                save.heard_of |= {ancestor.job, *ancestor.heard_of}
 
     def _follow(self, run: Run, host: Host, name: str, epoch: str) -> Program:
         """Until a save is durable, make space for it. The first host also prunes whenever the save has advanced."""
@@ -296,7 +310,8 @@ class Jobs:
             saves = view.saves_below(run.folder)
             durable = [at for at, save in enumerate(saves) if save.head and view.is_durable(save.head)]
             if run.keep_last and len(durable) >= run.keep_last:
-                problems += [f"{save.name} is not pruned" for save in saves[durable[run.keep_last - 1] + 1 :]]
+                older = saves[durable[run.keep_last - 1] + 1 :]  # one without its first host may stay for a while
+                problems += [f"{save.name} is not pruned" for save in older if 0 in save.indexes]
         return problems
 
     def judge(self, living: list[SimNode]) -> None:
