@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from zlib import crc32
 
 from protocol.clock import saved_stamp, stamp_ms
-from protocol.composites import Numbers, is_index, needs_of, position_of
+from protocol.composites import Meta, Numbers, is_index, needs_of, position_of
 from protocol.names import called
 from protocol.shares.records import SUM_MODULUS, Share, host_of
-from protocol.values import Digest, Record, number_in
+from protocol.values import Digest, Record, number_in, text_in
 
 RANGES_NAMED_MAX = 8
-GENERATION, WATCH_GENERATION = "generation", "watch_generation"  # in the first host's index; see `save_order`
+# The fields that only the first host's index has; see `save_order` and `save_history`.
+ANCESTRY = GENERATION, WATCH_GENERATION, TRAINED, CAUSE = "generation", "watch_generation", "trained", "cause"
 GENERATION_MAX = 1 << 62  # a record's metadata has signed 64-bit integers
 
 
@@ -23,6 +25,7 @@ class Save:
 
     known: Mapping[int, Record]
     assigned_generation: int = 0  # overrides the stated one; see `save_order.saves_in`
+    rolled_back_ms: int = 0  # when a user went back to this save
 
     @staticmethod
     def of(records: Iterable[Record]) -> Save:
@@ -35,6 +38,15 @@ class Save:
     @property
     def epoch(self) -> str:
         return position_of(next(iter(self.known.values())).name).epoch
+
+    @cached_property
+    def key(self) -> tuple[str, str]:
+        return self.name, self.epoch
+
+    @property
+    def id(self) -> str:
+        """The id that users see. It has a hash of the name, because the saves of several steps may share an epoch."""
+        return f"{self.epoch}/{crc32(self.name.encode(errors='replace')):08x}"
 
     @cached_property
     def indexes(self) -> dict[int, Record]:
@@ -61,10 +73,25 @@ class Save:
     def digest(self) -> Digest:
         return self.head.digest if self.head else b""
 
+    @property
+    def first_meta(self) -> Meta:
+        """The metadata of the first host's index, if that is known."""
+        return self.indexes[0].meta if 0 in self.indexes else ()
+
+    @property
+    def trained(self) -> int:
+        """The saves of its series since the training last started from nothing."""
+        return number_in(self.first_meta, TRAINED) or 0
+
+    @property
+    def stated_cause(self) -> str:
+        """The regression that the first host saw when its job began, if any."""
+        return text_in(self.first_meta, CAUSE)
+
     @cached_property
     def stated_generation(self) -> int:
         """The generation in the first host's index, or 0."""
-        stated = number_in(self.indexes[0].meta, GENERATION) if 0 in self.indexes else None
+        stated = number_in(self.first_meta, GENERATION)
         return stated if stated is not None and 0 < stated <= GENERATION_MAX else 0
 
     @property

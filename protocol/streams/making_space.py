@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
 from protocol.holds import Hold
 from protocol.messages import OVER_QUOTA
 from protocol.replication.rotation import Rotation
+from protocol.streams import watch_retention
 from protocol.streams.keeping import Kept, Rule
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import content_of, progress_of
 from protocol.values import Digest, NodeId, Record
 
 
@@ -44,7 +44,12 @@ def shortage_of(view: StreamView, rotation: Rotation, history: Sequence[Record])
 
 
 def sacrifice_for(
-    view: StreamView, history: Sequence[Record], kept: Sequence[Kept], shortage: Shortage
+    view: StreamView,
+    history: Sequence[Record],
+    kept: Sequence[Kept],
+    shortage: Shortage,
+    content_of: Callable[[Record], Hashable] = watch_retention.content_of,
+    progress_of: Callable[[Record], tuple[int, ...]] = watch_retention.progress_of,
 ) -> Sacrifice | None:
     """Return the least valuable history whose retirement frees some of the missing space, or None if there is none.
 
@@ -52,10 +57,10 @@ def sacrifice_for(
     progress than the save that needs the space. Nothing gives way to a snapshot that differs only in logs.
     """
     durable_at = next((at for at, index in enumerate(history) if view.was_replicated(index)), None)
-    if durable_at is None or not _has_new_work(history[0], history[durable_at]):
+    if durable_at is None or content_of(history[0]) == content_of(history[durable_at]):
         return None
     required = {index.key for index in history[: durable_at + 1]}
-    required |= {each.index.key for each in kept if _outranks(each, history[0])}
+    required |= {each.index.key for each in kept if _outranks(each, progress_of(each.index) > progress_of(history[0]))}
     protections = {each.index.key: each.hold for each in kept if each.rule is Rule.PROTECTED and each.hold}
     everything = list(dict.fromkeys([*history, *(each.index for each in kept)]))
     groups: dict[Hashable, list[Record]] = {}
@@ -76,13 +81,9 @@ def sacrifice_for(
     return None
 
 
-def _has_new_work(newest: Record, durable: Record) -> bool:
-    return content_of(newest) != content_of(durable)
-
-
-def _outranks(kept: Kept, newest: Record) -> bool:
+def _outranks(kept: Kept, is_ahead: bool) -> bool:
     if kept.rule is Rule.PROTECTED:
-        return progress_of(kept.index) > progress_of(newest)
+        return is_ahead
     return kept.rule in (Rule.CURRENT, Rule.HELD)
 
 

@@ -1,25 +1,62 @@
 """Orders the saves of a run by ancestry.
 
 The first host of a job states a *generation* above that of every other job's save which it knows. Save times order
-only the saves of one generation.
+only the saves of one generation. A rollback gives a new generation to an earlier checkpoint:
+
+    spore/runs/watch/NAME/rollback   the ids of its `saves`, their `generation`, the `watch_generation`, and `at`
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from protocol.clock import saved_stamp, stamp_ms
-from protocol.composites import position_of
+from protocol.composites import Meta, position_of
 from protocol.context import Context
-from protocol.fleet import WATCH_KIND
+from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import called
+from protocol.replication.series import series_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import GENERATION, GENERATION_MAX, WATCH_GENERATION, Save
 from protocol.steps import series_key, step_of
-from protocol.values import Record, number_in
+from protocol.values import Record, State, number_in, text_in
 
 LOWEST_GENERATION = 1  # 0 means that a save states none
+ROLLBACK_SAVES_MAX = 16  # the directories of one step; as many as a job restores
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """A run's last rollback. Without `save_ids`, it went back to a snapshot."""
+
+    save_ids: tuple[str, ...] = ()
+    generation: int = 0
+    watch_generation: int = 0
+    at_ms: int = 0
+
+    def meta(self) -> Meta:
+        generations = (GENERATION, self.generation), (WATCH_GENERATION, self.watch_generation)
+        return ("at", self.at_ms), ("saves", " ".join(self.save_ids)), *generations
+
+
+def rollback_name(run: str) -> str:
+    return f"{RESERVED_KIND}/runs/{run}/rollback"
+
+
+def rollback_of(ctx: Context, run: str) -> Rollback:
+    record = ctx.current(rollback_name(run)) if is_run(run) else None
+    if record is None or record.state is not State.LIVE:
+        return Rollback()
+    meta = record.meta
+    generation = min(GENERATION_MAX, number_in(meta, GENERATION) or 0)
+    save_ids = tuple(text_in(meta, "saves").split())
+    return Rollback(save_ids, generation, number_in(meta, WATCH_GENERATION) or 0, number_in(meta, "at") or 0)
+
+
+def is_run(prefix: str) -> bool:
+    """Whether the saves below a prefix are those of `spore run`, and not of a hook."""
+    return prefix.startswith(f"{WATCH_KIND}/")
 
 
 def run_of(name: str) -> str:
@@ -35,14 +72,29 @@ def saves_in(ctx: Context, records: Iterable[Record]) -> list[Save]:
     epochs: dict[tuple[str, str], list[Record]] = {}
     for record in filter(is_shared, records):
         epochs.setdefault((called(record.name), position_of(record.name).epoch), []).append(record)
-    saves = _with_generations([Save.of(records) for records in epochs.values()])
+    saves = [Save.of(records) for records in epochs.values()]
+    rollbacks = {run: rollback_of(ctx, run) for run in dict.fromkeys(run_of(save.name) for save in saves)}
+    saves = _with_generations(saves, rollbacks)
     return sorted(saves, key=lambda save: save.order, reverse=True)
 
 
-def _with_generations(saves: Sequence[Save]) -> list[Save]:
-    """Give a generation to each save that states none, because its first host is late or runs an older release.
+def series_name(name: str) -> str:
+    """Return what the names in one directory that differ only in their step have in common, on every release."""
+    return (series_of(name, True) or (name,))[0]
 
-    Such a save gets the generation of its job. If that is unknown, the save ranks above all that have an earlier time.
+
+def by_series(saves: Iterable[Save]) -> list[list[Save]]:
+    """Group saves by series, and keep their order."""
+    series: dict[str, list[Save]] = {}
+    for save in saves:
+        series.setdefault(series_name(save.name), []).append(save)
+    return list(series.values())
+
+
+def _with_generations(saves: Sequence[Save], rollbacks: Mapping[str, Rollback]) -> list[Save]:
+    """Apply the rollbacks, and give a generation to each save whose first host is late or runs an older release.
+
+    Such a save gets the generation of its job. If that is unknown, it ranks above all that have an earlier time.
     """
     of_jobs: dict[str, int] = {}
     for save in saves:
@@ -51,13 +103,23 @@ def _with_generations(saves: Sequence[Save]) -> list[Save]:
     completed = []
     for save in sorted(saves, key=lambda save: save.time_ms):
         run = run_of(save.name)
-        generation = save.generation or of_jobs[save.terms.job] or highest.get(run, 0)
+        rollback = rollbacks[run]
+        if save.time_ms > rollback.at_ms > 0:
+            by_time = max(highest.get(run, 0), rollback.generation)
+        else:
+            by_time = highest.get(run, 0)
+        generation = save.generation or of_jobs[save.terms.job] or by_time
+        if rollback.save_ids and save.id in rollback.save_ids:
+            completed.append(replace(save, assigned_generation=rollback.generation, rolled_back_ms=rollback.at_ms))
+        elif save.generation:
+            completed.append(save)
+        else:
+            completed.append(replace(save, assigned_generation=generation))
         highest[run] = max(highest.get(run, 0), generation)
-        completed.append(save if generation == save.generation else replace(save, assigned_generation=generation))
     return completed
 
 
-def next_generation(known: Sequence[Save], job: str, time_ms: int, now_ms: int, has_lease: bool) -> int:
+def next_generation(ctx: Context, run: str, known: Sequence[Save], job: str, time_ms: int) -> int:
     """Return the generation that a job's first host states for a save, given the known saves of its run.
 
     A job that has lost the run's lease never rises above another. A save that is recorded after a later one of its job
@@ -68,18 +130,19 @@ def next_generation(known: Sequence[Save], job: str, time_ms: int, now_ms: int, 
     if later:
         return min(later)
     current = max((save.stated_generation for save in own), default=0)
-    if not has_lease:
+    lease = ctx.current(f"{RESERVED_KIND}/runs/{run}")
+    if lease is not None and lease.origin != ctx.node:
         return current or LOWEST_GENERATION
-    rivals = [save.generation for save in known if save.terms.job != job or save.generation > current]
-    if current > max(rivals, default=0):
+    rivals = [save.generation for save in known if save.terms.job != job]
+    if current > max([rollback_of(ctx, run).generation, *rivals]):
         return current
-    return generation_above(known, now_ms)
+    return generation_above(ctx, run, known)
 
 
-def generation_above(known: Sequence[Save], now_ms: int) -> int:
+def generation_above(ctx: Context, run: str, known: Sequence[Save]) -> int:
     """Return a generation above all known ones. It is at least the time, which orders jobs that never met."""
-    highest = max((save.generation for save in known), default=0)
-    return min(GENERATION_MAX, max(highest + 1, now_ms))
+    highest = max([rollback_of(ctx, run).generation, *(save.generation for save in known)])
+    return min(GENERATION_MAX, max(highest + 1, ctx.now_ms))
 
 
 def ranked_time_ms(save: Save, run: Sequence[Save]) -> int:
@@ -87,7 +150,7 @@ def ranked_time_ms(save: Save, run: Sequence[Save]) -> int:
     time_ms = 0
     for each in reversed(run):
         time_ms = max(time_ms + 1, each.time_ms)
-        if (each.name, each.epoch) == (save.name, save.epoch):
+        if each.key == save.key:
             return time_ms
     return save.time_ms
 
@@ -98,10 +161,15 @@ def watch_generation(snapshots: Iterable[Record]) -> int:
     return max((number_in(index.meta, GENERATION) or 0 for index in plain), default=0)
 
 
-def is_continued(save: Save, snapshots: Iterable[Record]) -> bool:
+def is_continued(save: Save, rollback: Rollback, snapshots: Iterable[Record]) -> bool:
     """Whether an attempt after a save may have written the run's directory. Older releases do not rule that out."""
-    known = number_in(save.indexes[0].meta, WATCH_GENERATION) if 0 in save.indexes else None
+    known = rollback.watch_generation if save.rolled_back_ms else number_in(save.first_meta, WATCH_GENERATION)
     return known is None or any(watch_generation([index]) > known for index in snapshots)
+
+
+def is_abandoned(save: Save, rollback: Rollback) -> bool:
+    """Whether a user has gone back to a snapshot since a save, so that no attempt may resume from the save."""
+    return not rollback.save_ids and save.generation < rollback.generation
 
 
 def has_advanced(path: str, save_path: str) -> bool:

@@ -8,53 +8,110 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import islice
 
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.events import Declare
+from protocol.fleet import Kind
 from protocol.placement.lanes import in_filter
 from protocol.replication.rotation import Rotation
-from protocol.replication.series import series_of
 from protocol.shares.saves import Save
+from protocol.streams import holding, making_space
+from protocol.streams.keeping import Kept, Rule
 from protocol.streams.pruning import GRACE_MS, retire_save
+from protocol.streams.save_history import SaveHistory
+from protocol.streams.save_order import by_series, is_run, run_of, series_name
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
 LATE_SHARE_MS = 15 * 60_000  # rows that gossip has missed arrive within this time, even after five failed exchanges
+NO_RULE = "it is not one of the last saves, and neither its age, a protection nor a hold keeps it"
+FOR_SPACE = "the holders or the quota have no space for the newest save"
+
+
+@dataclass(frozen=True, slots=True)
+class Pruning:
+    """The protections to record or release first, and the saves to retire, each with its rule."""
+
+    decisions: Sequence[Declare] = ()
+    retired: Sequence[tuple[Save, str]] = ()
+    is_blocked: bool = False  # a run's newest save lacks space, and all of its history must stay
+
+    def retirements(self) -> list[Declare]:
+        return [retire_save(save.name, save.epoch, True) for save, _ in self.retired]
 
 
 def series_in(view: StreamView, folder: str) -> list[list[Save]]:
     """Return the saves of each series in a directory of names, newest first."""
-    series: dict[str, list[Save]] = {}
-    for save in view.saves_below(folder):
-        if save.name.rpartition("/")[0] == folder:
-            series.setdefault(_series(save.name), []).append(save)
-    return list(series.values())
+    return _series_among(view.saves_below(run_of(f"{folder}/name")), folder)
 
 
-def _series(name: str) -> str:
-    return (series_of(name, True) or (name,))[0]
+def _series_among(saves: Sequence[Save], folder: str) -> list[list[Save]]:
+    return by_series(save for save in saves if save.name.rpartition("/")[0] == folder)
 
 
 def replaced_names(view: StreamView, name: str) -> list[str]:
     """Return the other names in a checkpoint's series that have a retired save, the most recently retired first."""
     records = view.ctx.catalog.below(f"{RETIRED}/{name.rpartition('/')[0]}", EPOCH_RECORDS_MAX)
     retired = filter(None, (retired_epoch(r.name) for r in sorted(records, key=lambda r: r.order, reverse=True)))
-    return list(dict.fromkeys(other for other, _ in retired if other != name and _series(other) == _series(name)))
+    others = dict.fromkeys(other for other, _ in retired if other != name)
+    return [other for other in others if series_name(other) == series_name(name)]
 
 
 def prune(view: StreamView, folder: str) -> list[Declare]:
-    """Return the retirements of the saves in a directory of names that are no longer needed."""
-    surplus = (save for saves in series_in(view, folder) for save in _surplus(view, saves))
-    return [retire_save(save.name, save.epoch, True) for save in surplus]
+    """Return the events of `plan`."""
+    pruning = plan(view, folder)
+    return [*pruning.decisions, *pruning.retirements()]
 
 
-def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
+def plan(view: StreamView, folder: str) -> Pruning:
+    """Decide which saves in a directory of names are no longer needed."""
+    saves, history = _run_around(view, folder)
+    kept = history.kept_keys()
+    surplus = [each for series in _series_among(saves, folder) for each in _surplus(view, series)]
+    return Pruning(history.decisions(), [(save, why) for save, why in surplus if save.key not in kept])
+
+
+def kept_history(view: StreamView, folder: str) -> list[Save]:
+    """Return the saves in a directory of names that a hold, a regression or their age keeps, newest first."""
+    _, history = _run_around(view, folder)
+    kept = history.kept_keys()
+    return [save for save in history.whole if save.key in kept and save.name.rpartition("/")[0] == folder]
+
+
+def explain(view: StreamView, run: str) -> list[tuple[Save, Kept]]:
+    """Return a run's whole saves, newest first, each with the strongest rule that keeps it."""
+    saves, history = _run_around(view, run)
+    kept, rules = history.kept(), {}
+    for series in by_series(saves):
+        surplus = {save.key for save, _ in _surplus(view, series)}
+        whole = [save for save in series if save.is_whole]
+        for at, save in enumerate(whole):
+            if save.key in surplus:
+                rules[save.key] = Rule.SURPLUS
+            elif at < whole[0].terms.keep_last or _is_wanted(view, save, whole[0].terms.on_disk):
+                rules[save.key] = Rule.LAST_SAVES
+            else:
+                rules[save.key] = Rule.REPLICATING
+    rules |= {save.key: Rule.CURRENT for save in history.whole[:1]}
+    return [(save, kept.get(save.key) or Kept(save.records[-1], rules[save.key])) for save in history.whole]
+
+
+def _run_around(view: StreamView, folder: str) -> tuple[list[Save], SaveHistory]:
+    """Return the saves that are ordered together with those of a directory, and their history. A hook's have none."""
+    run = run_of(f"{folder}/name")
+    saves = view.saves_below(run)
+    return saves, SaveHistory(view, run, saves if is_run(run) else ())
+
+
+def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, str]]:
+    """Yield the saves of a series that neither their count nor their copies keep, each with its rule."""
     whole = [save for save in saves if save.is_whole]
     keep_last, on_disk = (whole[0].terms.keep_last, whole[0].terms.on_disk) if whole else (0, "")
     durable = list(islice((save for save in whole if view.has_copies(save.records)), max(1, keep_last)))
-    kept = {_key(save) for save in (*durable, *_unfinished(view, whole, durable))}
+    kept = {save.key for save in (*durable, *_unfinished(view, whole, durable))}
     kind = view.ctx.kind(saves[0].name)
     versions, newer_whole = Counter[str](), 0
     for save in saves:
@@ -64,20 +121,32 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[Save]:
             is_surplus = newer_whole >= keep_last and (is_outranked or not _may_be_whole(view, save, whole))
         else:
             is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
+        why = NO_RULE if is_surplus else ""
         age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
-        if not save.is_whole and (is_replaced or not save.indexes):
-            is_surplus |= age_ms > GRACE_MS and view.is_up_to_date()
-        if is_replaced and kind is not None and kind.expire_after_seconds is not None:
-            is_surplus |= age_ms > kind.expire_after_seconds * 1000 and view.members.policies_agree()
-        is_wanted = view.is_declared(save.name) or in_filter(on_disk, save.name.rpartition("/")[2])
-        is_surplus &= 0 in save.indexes or age_ms > LATE_SHARE_MS or not _may_be_newest(save, saves)
-        if is_surplus and not (is_wanted and save.is_whole and not versions[save.name]) and _key(save) not in kept:
-            yield save
+        if not save.is_whole and (is_replaced or not save.indexes) and age_ms > GRACE_MS and view.is_up_to_date():
+            why = "it has been incomplete for a day"
+        if is_replaced and _has_expired(view, kind, age_ms):
+            why = "it is older than expire_after"
+        is_wanted = save.is_whole and not versions[save.name] and _is_wanted(view, save, on_disk)
+        is_unranked = age_ms <= LATE_SHARE_MS and _lacks_generation(save, saves)
+        if why and not (is_wanted or is_unranked) and save.key not in kept:
+            yield save, why
         newer_whole += save.is_whole
         versions[save.name] += save.is_whole
 
 
-def _may_be_newest(save: Save, saves: Sequence[Save]) -> bool:
+def _has_expired(view: StreamView, kind: Kind | None, age_ms: int) -> bool:
+    if kind is None or kind.expire_after_seconds is None:
+        return False
+    return age_ms > kind.expire_after_seconds * 1000 and view.members.policies_agree()
+
+
+def _is_wanted(view: StreamView, save: Save, on_disk: str) -> bool:
+    """Whether a save's name is pinned, or is still on the first host's disk."""
+    return view.is_declared(save.name) or in_filter(on_disk, save.name.rpartition("/")[2])
+
+
+def _lacks_generation(save: Save, saves: Sequence[Save]) -> bool:
     """Whether a save may belong to a new job, whose first host has not stated its generation yet."""
     return not any(other.terms.job == save.terms.job and 0 in other.indexes for other in saves)
 
@@ -99,8 +168,8 @@ def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]
     later = [save for save in whole if not durable or save.order > durable[0].order]
     copied = [save for save in later if all(map(view.backlog.receipts, save.records))]
     replicated = list(islice((save for save in later if _were_replicated(view, save.records)), 1))
-    beyond = {_key(save) for save in whole[whole[0].terms.keep_last :]} if whole else ()
-    newer = (save for save in copied if _key(save) in beyond and all(save.order > old.order for old in replicated))
+    beyond = {save.key for save in whole[whole[0].terms.keep_last :]} if whole else ()
+    newer = (save for save in copied if save.key in beyond and all(save.order > old.order for old in replicated))
     nearly = (save for save in newer if _has_replicated_share(view, save))
     best = (later[at] for at in view.best_replicated([save.records[-1] for save in later]))
     return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *best]
@@ -115,19 +184,53 @@ def _were_replicated(view: StreamView, records: Sequence[Record]) -> bool:
 
 
 def make_space(view: StreamView, rotation: Rotation, folder: str) -> list[Declare]:
-    """Retire the oldest save of each series whose new parts find no space, if the kind's `keep` later ones are durable.
+    """Return the events of `plan_for_space`."""
+    pruning = plan_for_space(view, rotation, folder)
+    return [*pruning.decisions, *pruning.retirements()]
 
-    The caller lets the holders delete it before it asks again.
-    """
-    events = []
+
+def plan_for_space(view: StreamView, rotation: Rotation, folder: str) -> Pruning:
+    """Choose old saves to retire if new parts find no space. The holders must delete them before the next call."""
+    if is_run(folder):
+        return _sacrifice_history(view, rotation, folder)
+    return Pruning((), [(save, FOR_SPACE) for save in _oldest_beyond_keep(view, rotation, folder)])
+
+
+def _sacrifice_history(view: StreamView, rotation: Rotation, folder: str) -> Pruning:
+    """Choose a run's least valuable checkpoint. The newest durable save of each series stays, with later ones."""
+    _, history = _run_around(view, folder)
+    points = {point.index: point for point in history.points.values()}
+    newest = next((point.content for point in points.values()), None)
+    # The durable directories of the newest checkpoint must not hide one that lacks space.
+    heads = [head for head, point in points.items() if point.content != newest or not history.is_durable(head)]
+    is_waiting = bool(heads) and points[heads[0]].content == newest
+    shortage = making_space.shortage_of(view, rotation, heads) if is_waiting else None
+    if shortage is None:
+        return Pruning()
+    kept = list(history.kept().values())
+    for series in by_series(history.whole):
+        durable = next((save for save in series if history.is_durable(save.records[-1])), series[-1])
+        staying = [save for save in series if save.order >= durable.order or view.is_declared(save.name)]
+        kept += [Kept(save.records[-1], Rule.CURRENT) for save in staying]
+    measures = (lambda head: points[head].content), (lambda head: points[head].progress)
+    sacrifice = making_space.sacrifice_for(view, heads, kept, shortage, *measures)
+    if sacrifice is None:
+        return Pruning(is_blocked=True)
+    released = [holding.released(hold) for hold in dict.fromkeys(sacrifice.protections)]
+    return Pruning(released, [(save, FOR_SPACE) for save in history.whole if save.records[-1] in sacrifice.snapshots])
+
+
+def _oldest_beyond_keep(view: StreamView, rotation: Rotation, folder: str) -> list[Save]:
+    """Return the oldest save of each series that lacks space, if the kind's `keep` later ones are durable."""
+    oldest = []
     for saves in series_in(view, folder):
         kind = view.ctx.kind(saves[0].name)
         if kind is not None and kind.newest_kept and _lacks_space(view, rotation, saves):
             durable = (save for save in saves if save.is_whole and view.has_copies(save.records))
             last = next(islice(durable, kind.newest_kept - 1, None), None)
             older = [save for save in saves if last and save.order < last.order and not view.is_declared(save.name)]
-            events += [retire_save(save.name, save.epoch, True) for save in older[-1:]]
-    return events
+            oldest += older[-1:]
+    return oldest
 
 
 def _lacks_space(view: StreamView, rotation: Rotation, saves: Sequence[Save]) -> bool:
@@ -135,7 +238,3 @@ def _lacks_space(view: StreamView, rotation: Rotation, saves: Sequence[Save]) ->
     waiting = (view.backlog.open[record.key] for record in records if record.key in view.backlog.open)
     stuck = (pending for pending in waiting if pending.own and not pending.asked)
     return any(rotation.full_nodes(pending, records) for pending in stuck)
-
-
-def _key(save: Save) -> tuple[str, str]:
-    return save.name, save.epoch

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 
@@ -21,11 +21,11 @@ from protocol.composites import (
 from protocol.effects import Source
 from protocol.errors import Code, SporeError
 from protocol.events import Put
-from protocol.fleet import RESERVED_KIND
+from protocol.holds import Cause
 from protocol.names import check_name
 from protocol.placement.lanes import filter_of
 from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
-from protocol.shares.saves import GENERATION, WATCH_GENERATION
+from protocol.shares.saves import ANCESTRY, CAUSE, GENERATION, GENERATION_MAX, TRAINED, WATCH_GENERATION, Save
 from protocol.streams import save_order
 from protocol.streams.view import StreamView
 from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
@@ -82,8 +82,12 @@ class ShareWriter:
     A second writer for the same job and save replaces the host's share. The two must not overlap.
     """
 
-    def __init__(self, view: StreamView, name: str, job: Job, save: str) -> None:
-        """Raises InvalidShareError, InvalidNameError and RetiredSaveError."""
+    def __init__(self, view: StreamView, name: str, job: Job, save: str, cause: str = "") -> None:
+        """Raises InvalidShareError, InvalidNameError and RetiredSaveError.
+
+        `cause` is a regression that the first host has seen: the job has not read its checkpoint, or had finished.
+        """
+        self._cause = cause
         self.view, self.name, self.job, self.epoch = view, name, job, job.epoch(save)
         check_name(index_name(name, Position(self.epoch, 0)))
         kind = view.ctx.kind(name)
@@ -156,13 +160,24 @@ class ShareWriter:
     def _ancestry(self, time_ms: int) -> Meta:
         """Return the fields with which the first host orders its save. An index that replaces another keeps them."""
         if self._replaced is not None:
-            return tuple(field for field in self._replaced.meta if field[0] in (GENERATION, WATCH_GENERATION))
+            return tuple(field for field in self._replaced.meta if field[0] in ANCESTRY)
         view, run = self.view, save_order.run_of(self.name)
-        lease = view.ctx.current(f"{RESERVED_KIND}/runs/{run}")
-        has_lease = lease is None or lease.origin == view.ctx.node
-        generation = save_order.next_generation(view.saves_below(run), self.job.id, time_ms, view.ctx.now_ms, has_lease)
-        snapshots = view.snapshots(run) if "/" in run else []
-        return (GENERATION, generation), (WATCH_GENERATION, save_order.watch_generation(snapshots))
+        known = view.saves_below(run)
+        ancestry: Meta = ((GENERATION, save_order.next_generation(view.ctx, run, known, self.job.id, time_ms)),)
+        if not save_order.is_run(run):
+            return ancestry
+        watch_generation = save_order.watch_generation(view.snapshots(run))
+        ancestry += ((WATCH_GENERATION, watch_generation), (TRAINED, self._trained_before(known) + 1))
+        return (*ancestry, (CAUSE, str(self._cause))) if self._cause else ancestry
+
+    def _trained_before(self, known: Sequence[Save]) -> int:
+        """Return the number of saves in the series that this one builds on."""
+        series = save_order.series_name(self.name)
+        earlier = (save for save in known if save.trained and save_order.series_name(save.name) == series)
+        last = next(earlier, None)
+        if last is None or (self._cause == Cause.NOT_RESUMED and last.terms.job != self.job.id):
+            return 0
+        return min(last.trained, GENERATION_MAX)
 
     def _ordered_ms(self, saved_ms: int) -> int:
         """Return the time that orders a share in its generation: this host's, plus the lead of the clocks it has seen.

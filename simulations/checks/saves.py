@@ -2,6 +2,7 @@
 
 A save is *promised* once any node reports it as durable. It must then have copies outside its job, and stay whole on
 the disks until it is retired or faults destroy those copies. It may be retired only after a later save has had them.
+A run of `spore run` also keeps a replicated save with the most progress that it was ever promised.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ class TrueSave:
     records: list[Record] = field(default_factory=list)  # as they were promised
     outside: dict[Digest, int] = field(default_factory=dict)  # the copies outside the job at that time
     is_retired: bool = False
+    progress: int = 0  # its step, also where the name has none
+    rolled_back_at: int = 0  # the number of saves that were drawn when a user went back to it
     heard_of: set[str] = field(default_factory=set)  # the jobs of which its first host knew a save when it committed
 
     @property
@@ -51,9 +54,12 @@ class SaveRules:
 
     def may_outrank(self, save: TrueSave, other: TrueSave) -> bool:
         """Whether nodes may take a save for the later one. Nothing orders two jobs that never heard of each other."""
-        if self.saves.index(save) > self.saves.index(other):
+        if self._rank(save) > self._rank(other):
             return True
         return save.job != other.job and save.job not in other.heard_of
+
+    def _rank(self, save: TrueSave) -> float:
+        return save.rolled_back_at - 0.5 if save.rolled_back_at else self.saves.index(save)
 
     # --- what nodes report ---
 
@@ -100,7 +106,8 @@ class SaveRules:
     def retiring(self, node: NodeId, event: Declare) -> None:
         """Check that a promised save is retired only if a later one was replicated, or if faults destroyed it."""
         key = retired_epoch(event.name)
-        assert key is not None
+        if key is None:  # a protection
+            return
         self._retired.add(key)
         true = self._promised.get(key)
         if true is None or true.is_retired:
@@ -110,6 +117,13 @@ class SaveRules:
         needed = self.oracle.needed(true.records[0])
         if not any(self._was_replicated(each, needed) for each in later) and not self._has_lost(true):
             self.oracle.violation(f"{node} retired {true.name}, which is the newest durable checkpoint")
+        if true.folder.startswith("watch/") and not (self._has_lost(true) or self._is_matched(true, needed)):
+            self.oracle.violation(f"{node} retired {true.name}, which has the best durable progress")
+
+    def _is_matched(self, save: TrueSave, needed: int) -> bool:
+        """Whether another save with as much progress was replicated. Its own retirement is checked in turn."""
+        others = (each for each in self.saves if each.folder == save.folder and not each.is_retired)
+        return any(each.progress >= save.progress and self._was_replicated(each, needed) for each in others)
 
     def _was_replicated(self, save: TrueSave, needed: int) -> bool:
         indexes = {host: index for index, (true, host) in self._shares.items() if true is save}

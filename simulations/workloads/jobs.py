@@ -1,7 +1,8 @@
 """Training jobs on several hosts. Each host's agent drives `ShareWriter` and prunes as `node.watch.shares` does.
 
 A job saves at a fixed interval until it dies, alone or with some of its machines. The next attempt takes other hosts,
-resumes from the newest whole checkpoint, and so writes some steps again.
+resumes from the newest whole checkpoint, and so writes some steps again. An attempt of `spore run` may
+also ignore that checkpoint, crash after each first save, or follow a rollback.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ from random import Random
 
 from protocol.events import Declare
 from protocol.fleet import MIB
+from protocol.holds import Cause, held_snapshot
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
-from protocol.streams import save_retention
+from protocol.streams import save_retention, save_rollback
+from protocol.streams.keeping import EXTRA_MAX
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, slack_ms
 from protocol.values import NodeId
 from simulations.checks.saves import SaveRules, TrueSave
@@ -41,6 +44,10 @@ HOSTS_MAX = 3
 INDEX_BYTES = 400
 DEATH_CHANCE = 0.4  # per save at the longest interval, and a quarter of that when it is reported as durable
 TORN_CHANCE = 0.1
+FROM_ZERO_CHANCE = 0.4  # per attempt of `spore run`
+CRASH_LOOP_CHANCE = 0.4  # that an attempt which starts from zero is the first of a crash loop
+ROLLBACK_CHANCE = 0.5  # per attempt, once a save is protected
+LOOP_MS = 700  # the interval of the saves in a crash loop
 OUTAGE_CHANCE = 0.2  # per save into the same directory
 
 
@@ -54,6 +61,12 @@ class Run:
     hosts: list[Host] = field(default_factory=list)  # of the running attempt
     attempts: int = 0
     step: int = 0
+    is_looping: bool = False  # every attempt starts from zero, and dies after a save or two
+    was_rolled_back: bool = False
+
+    @property
+    def is_watched(self) -> bool:
+        return self.folder.startswith("watch/")
 
 
 @dataclass(slots=True, eq=False)
@@ -66,6 +79,7 @@ class Host:
     written: tuple[TrueSave, Share] | None = None  # what its directory has now
     shared: tuple[TrueSave, Share] | None = None
     count: int = 0
+    cause: str = ""  # the regression that its agent has seen
     busy_life: int = -1  # of the agent process that is storing a share
 
 
@@ -81,11 +95,11 @@ class Jobs:
 
     def _draw_run(self, number: int) -> Run:
         if self.options.save_bytes:
-            return Run(f"checkpoint/checkpoints/run{number}", 0)
+            return self.random.choice((Run(f"checkpoint/checkpoints/run{number}", 0), Run(f"watch/run{number}", 5)))
         if self.random.random() < 0.3 and not (self.options.skew_ms_max or self.options.clock_ms_max):
             return Run(f"watch/run{number}", self.random.randint(1, 2), is_counted=True)
-        if self.random.random() < 0.5:
-            return Run(f"watch/run{number}", self.random.randint(1, 2))
+        if self.random.random() < 0.6:
+            return Run(f"watch/run{number}", self.random.choice((1, 1, 2, 3)))
         return Run(f"checkpoint/checkpoints/run{number}", self.random.choice((0, 1, 1, 2)))
 
     def schedule(self) -> None:
@@ -110,13 +124,50 @@ class Jobs:
         nodes = self.random.sample(free, self.random.randint(2, min(HOSTS_MAX, len(free))))
         run.attempts += 1
         run.hosts = hosts_of(f"attempt {run.attempts}", nodes, self.random.randint(1, 2))
-        if run.folder.startswith("watch/"):
+        if run.is_watched:
             run_program(nodes[0], declare([Declare(0, f"spore/runs/{run.folder}", (("state", "running"),))]))
         if world:
             nodes[0].count_hit("job_restarted" if world == run.hosts[0].job.world else "job_resized")
-        newest = self._newest(nodes[0], run)
-        run.step = int(newest.name.rpartition("-")[2]) if newest and not run.is_counted else 0
-        self._save(run, run.hosts, FILLING_MS if self.options.save_bytes else self.random.randint(*INTERVAL_MS))
+        is_rolled_back = run.is_watched and self._roll_back(run, nodes[0])
+        self.env.schedule.after(SPREAD_MS * is_rolled_back, self._resume, run, run.hosts)
+
+    def _roll_back(self, run: Run, node: SimNode) -> bool:
+        """Go back to a protected save, at most once."""
+        view = node.core.streams
+        explained = () if run.was_rolled_back else save_retention.explain(view, run.folder)
+        protected = [save for save, kept in explained if kept.hold and view.is_durable(kept.index)]
+        if not protected or self.random.random() >= ROLLBACK_CHANCE:
+            return False
+        saves = save_rollback.saves_with_id(view, run.folder, protected[0].id)
+        run.was_rolled_back, run.is_looping = True, False
+        run_program(node, self._rolling_back(node, run, saves))
+        return True
+
+    def _rolling_back(self, node: SimNode, run: Run, saves: list[Save]) -> Program:
+        view, true = node.core.streams, self.rules.committed(saves[0].digest)
+        known, drawn = view.saves_below(run.folder), len(self.rules.saves)
+        with suppress(RefusedError):
+            accepted((yield save_rollback.to_saves(view, run.folder, saves)))
+            node.count_hit("job_rolled_back")
+            true.rolled_back_at = drawn
+            self._note_ancestry(true, known)
+
+    def _resume(self, run: Run, hosts: list[Host]) -> None:
+        """Choose the attempt's first step. spore notices that a checkpoint was not read only on some file systems."""
+        node = hosts[0].node
+        newest = self._newest(node, run) if node.is_ready() else None
+        run.step = self.rules.committed(newest.digest).progress if newest else 0
+        if run.is_watched and run.step and (run.is_looping or self.random.random() < FROM_ZERO_CHANCE):
+            node.count_hit("job_crash_loop" if run.is_looping else "job_from_zero")
+            run.step = 0
+            run.is_looping |= not run.is_counted and self.random.random() < CRASH_LOOP_CHANCE
+        if not run.step and (run.is_counted or self.random.random() < 0.5):
+            hosts[0].cause = Cause.NOT_RESUMED
+        interval_ms = FILLING_MS if self.options.save_bytes else self.random.randint(*INTERVAL_MS)
+        if run.is_looping:
+            interval_ms = LOOP_MS
+            self.env.schedule.after(self.random.randint(LOOP_MS // 2, 2 * LOOP_MS), self._die, run, hosts, 0)
+        self._save(run, hosts, interval_ms)
 
     def _save(self, run: Run, hosts: list[Host], interval_ms: int) -> None:
         if not hosts or run.hosts is not hosts or not self._is_busy():
@@ -129,6 +180,7 @@ class Jobs:
             return  # hosts cannot tell the first two saves apart if one misses the first; see `slack_ms`
         run.step += 1
         save = self._draw_save(f"{run.folder}/{'last' if run.is_counted else f'step-{run.step}'}", hosts)
+        save.progress = run.step
         for host in hosts:
             self.env.schedule.after(self.random.randint(0, SPREAD_MS), self._written, run, host, save)
         if run.is_counted and self.random.random() < OUTAGE_CHANCE:
@@ -204,7 +256,7 @@ class Jobs:
                 host.node.count_hit("save_skipped")
         try:
             with suppress(RetiredSaveError):
-                writer = ShareWriter(view, save.name, host.job, str(count))
+                writer = ShareWriter(view, save.name, host.job, str(count), host.cause)
                 yield from self.store(host.node, writer, save, share)
             host.shared, host.count, host.shared_life = written, count, host.node.life
         except (RefusedError, InvalidShareError):
@@ -295,7 +347,7 @@ class Jobs:
     def _prune(self, node: SimNode, run: Run) -> None:
         events = save_retention.prune(node.core.streams, run.folder)
         for event in events:
-            node.count_hit("save_retired")
+            node.count_hit("save_protected" if held_snapshot(event.name) else "save_retired")
             self.rules.retiring(node.name, event)
         run_program(node, declare(events))
 
@@ -310,8 +362,12 @@ class Jobs:
             saves = view.saves_below(run.folder)
             durable = [at for at, save in enumerate(saves) if save.head and view.is_durable(save.head)]
             if run.keep_last and len(durable) >= run.keep_last:
+                history = {save.key for save in save_retention.kept_history(view, run.folder)}
                 older = saves[durable[run.keep_last - 1] + 1 :]  # one without its first host may stay for a while
-                problems += [f"{save.name} is not pruned" for save in older if 0 in save.indexes]
+                surplus = [save for save in older if 0 in save.indexes and save.key not in history]
+                problems += [f"{save.name} is not pruned" for save in surplus]
+                extra = [save for save in older if save.key in history and view.is_durable(save.records[-1])]
+                problems += [f"{run.folder} keeps {len(extra)} more saves"] * (len(extra) > EXTRA_MAX)
         return problems
 
     def judge(self, living: list[SimNode]) -> None:

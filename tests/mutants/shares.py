@@ -113,5 +113,21 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "not self.ctx.knows_record(r)",
         _COPIES,
     ),
+    Mutant(
+        LOSING,
+        "orders the saves of different jobs by their clocks",
+        _SAVES,
+        "return self.generation, self.time_ms,",
+        "return 0, self.time_ms,",
+        "tests/protocol/core/test_save_order.py",
+    ),
+    Mutant(
+        LOSING,
+        "retires one directory of a checkpoint that its age keeps",
+        "protocol/streams/save_history.py",
+        "return save.epoch if step is None else (save.terms.job, step)",
+        "return save.key",
+        "tests/protocol/core/test_save_history.py",
+    ),
     Mutant(LOSING, "retires a save whose copies it has not heard of", _RETENTION, "*islice(nearly, 1), ", "", _COPIES),
 )

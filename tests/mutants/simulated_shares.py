@@ -44,8 +44,16 @@ SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "keeps only the newest whole checkpoints, whether or not they have copies",
         _RETENTION,
-        "{_key(save) for save in (*durable, *_unfinished(view, whole, durable))}",
-        "{_key(save) for save in whole[:1]}",
+        "{save.key for save in (*durable, *_unfinished(view, whole, durable))}",
+        "{save.key for save in whole[:1]}",
+        _SEEDS,
+    ),
+    Mutant(
+        LOSING,
+        "retires the best checkpoint after its trainer has started from zero",
+        "protocol/streams/save_history.py",
+        "cause = cause_between(before, after)",
+        "cause = None",
         _SEEDS,
     ),
     Mutant(

@@ -21,6 +21,18 @@ def test_no_seed_breaks_a_rule_and_jobs_die_resume_and_save_steps_again() -> Non
     assert expected - {hit for report in reports for hit, _ in report.bites} == set()
 
 
+def test_the_best_progress_survives_jobs_that_start_from_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "FROM_ZERO_CHANCE", 0.8)
+    hits: set[str] = set()
+    for seed in range(1, 5):
+        world = build_case(Case("shards", seed, nodes=4, seconds=30, faults=()))
+        world.jobs.runs = [jobs.Run("watch/run", 1)]
+        world.run()
+        assert world.oracle.violations == []
+        hits |= set(world.env.bites)
+    assert {"job_from_zero", "job_crash_loop", "job_rolled_back", "save_protected"} <= hits
+
+
 def test_agents_that_miss_different_saves_of_one_directory_do_not_mix_them(monkeypatch: pytest.MonkeyPatch) -> None:
     for chance in ("DEATH_CHANCE", "TORN_CHANCE", "OUTAGE_CHANCE"):
         monkeypatch.setattr(jobs, chance, 0)

@@ -21,12 +21,12 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from node.watch.shares.registry import Shared, incompleteness
 from protocol.errors import Code, SporeError, reason_of
-from protocol.fleet import WATCH_KIND, Kind
+from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
-from protocol.streams.save_order import is_continued, run_of
+from protocol.streams.save_order import is_abandoned, is_continued, is_run, rollback_of, run_of
 
 if TYPE_CHECKING:
     from node.watch.shares.writing import ShareUpload
@@ -120,7 +120,8 @@ class ShareHandler:
     def _row(self, save: Save) -> JsonObject:
         view, terms, records = self.agent.core.streams, save.terms, save.records if save.is_whole else []
         reachable = (view.is_reachable(record.digest) or view.backlog.is_backed_up(record) for record in records)
-        snapshots = view.snapshots(run_of(save.name)) if save.name.startswith(f"{WATCH_KIND}/") else []
+        run = run_of(save.name)
+        rollback, snapshots = rollback_of(view.ctx, run), view.snapshots(run) if is_run(run) else []
         return {
             "name": save.name,
             "save": save.epoch,
@@ -138,7 +139,9 @@ class ShareHandler:
             "size": save.size,
             "files": sum(share.files for share in save.shares.values()),
             "time": save.time_ms / 1000,
-            "continued": is_continued(save, filter(view.is_available, snapshots)),
+            "continued": is_continued(save, rollback, filter(view.is_available, snapshots)),
+            "abandoned": is_abandoned(save, rollback),
+            "rolled_back": bool(save.rolled_back_ms),
         }
 
     async def save_files(self, name: str, version: str, user: int) -> list[JsonObject]:

@@ -12,12 +12,14 @@ from pathlib import Path
 
 from node.host.atomic_files import replace_file
 from node.runtime.context import AgentContext
-from node.streams.writer import StreamError, ask_all
+from node.streams.writer import StreamError
+from node.watch.registry import Registration
+from node.watch.shares.pruning import make_space, prune_saves, report_blocked
+from node.watch.shares.starts import JobStart
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.streams import save_retention
 from protocol.values import Digest, Record
 
 FILE_NAME = "shares.json"
@@ -47,11 +49,22 @@ class Shares:
         self.directories: dict[str, Shared] = {}  # by real path, oldest first
         self._newest: dict[str, Shared] = {}  # this node's last share in each directory of names
         self._saving = asyncio.Lock()
+        self.starts: dict[str, JobStart] = {}  # by the id of each job's watch that began under this agent
 
     async def start(self) -> None:
         self.directories = await self._context.in_thread(_load, self._context.directory / FILE_NAME)
         for path, shared in self.directories.items():
             self._note(path, shared)
+
+    async def begin_job(self, registration: Registration) -> None:
+        """Prepare for a job's watch, before its command starts."""
+        self.end_job(registration)
+        start = self.starts[registration.id] = JobStart(registration)
+        await self._context.in_thread(start.expect_read)
+
+    def end_job(self, registration: Registration) -> None:
+        if (start := self.starts.pop(registration.id, None)) is not None:
+            start.close()
 
     async def add(self, path: str, shared: Shared, is_first_host: bool = False) -> None:
         """Note a share that was just committed. `path` is "" if the agent did not read it from a directory."""
@@ -79,15 +92,17 @@ class Shares:
     async def _follow(self, shared: Shared, prunes: bool) -> None:
         """Until a save is durable, make space for it. The first host also prunes whenever the save has advanced."""
         core, folder, began = self._context.core, shared.name.rpartition("/")[0], time.monotonic()
-        state, space_at = None, began + 1.0
+        state, space_at, was_blocked = None, began + 1.0, False
         while self._is_last(shared) and (save := core.streams.save(shared.name, shared.epoch)):
             before, state = state, (save.is_whole, save.is_whole and core.streams.has_copies(save.records))
             with suppress(StreamError):  # the disk takes no writes; the next save prunes again
                 if prunes and state != before:
-                    await ask_all(self._context, save_retention.prune(core.streams, folder))
+                    await prune_saves(self._context, folder)
                 if time.monotonic() >= space_at and any(r.key in core.backlog.open for r in save.known.values()):
                     space_at = time.monotonic() + SPACE_SECONDS
-                    await ask_all(self._context, save_retention.make_space(core.streams, core.rotation, folder))
+                    if await make_space(self._context, folder) and not was_blocked:
+                        was_blocked = True
+                        report_blocked(self._context, shared.name)
             if state[1]:
                 return
             await asyncio.sleep(pause_after(began))

@@ -18,6 +18,7 @@ from node.watch.capture import CHANGING, SECOND_NS, Deferred, Settings
 from node.watch.checkpoints import has_writer, is_log
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shared, Shares
+from node.watch.shares.starts import JobStart
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.shares.records import Job, Proof, Share
@@ -38,6 +39,7 @@ class WatchedShares:
 
     def __init__(self, context: AgentContext, shares: Shares, registration: Registration, access: Access) -> None:
         self._context, self._shares, self._registration, self._access = context, shares, registration, access
+        self._start = shares.starts.get(registration.id) or JobStart(registration)
         self._job, self._started_ns = Job.parse(registration.job), time.time_ns()
         self._finished: dict[str, int] = {}  # the mark of a save whose files were complete, until it is stored
         self._seen_ns: dict[str, int] = {}  # when the save that is being written was first seen
@@ -55,6 +57,7 @@ class WatchedShares:
             return False
         if not is_share(Checkpoint(folder, tree)):
             return self._is_old_save(old, name, tree)
+        self._start.note_saving()
         files = subset(tree, lambda path, _: not is_log(path))
         before = before if before is not None and before.job == self._job.id else None
         if before is None or before.mark != files.mark:
@@ -145,7 +148,7 @@ class WatchedShares:
         shared = Shared(name, job.epoch(str(count)), files.mark, count, job.id, files.mtime_ns, len(files.mtimes_ns))
         try:
             listing = last[1] if last and has_grown and last[0] is before else None
-            with ShareUpload.opened(self._context, name, job, str(count), listing) as upload:
+            with ShareUpload.opened(self._context, name, job, str(count), listing, self._start.cause) as upload:
                 upload.add_directory(self._access, unit, tree, settings.stop)
                 now = self._written_by_job(folder, with_link_targets(folder, read_tree(folder)))
                 if subset(now, lambda path, _: not is_log(path)).mark != files.mark:

@@ -55,9 +55,11 @@ class UnsharableError(SporeError):
 class ShareUpload:
     """Writes one share. `listing` is that of the share which this one replaces. Raises SporeError and OSError."""
 
-    def __init__(self, context: AgentContext, name: str, job: Job, save: str, listing: Listing | None = None) -> None:
+    def __init__(
+        self, context: AgentContext, name: str, job: Job, save: str, listing: Listing | None, cause: str
+    ) -> None:
         self._context, self._began = context, time.monotonic()
-        self.writer = on_loop(context, lambda: ShareWriter(context.core.streams, name, job, save))
+        self.writer = on_loop(context, lambda: ShareWriter(context.core.streams, name, job, save, cause))
         self.listing = listing or Listing()
         self._parts = Parts(context.blobstore, self.listing, self._add)
         self._path = ""  # of the file that is being stored
@@ -66,14 +68,14 @@ class ShareUpload:
     @staticmethod
     @contextmanager
     def opened(
-        context: AgentContext, name: str, job: Job, save: str, listing: Listing | None = None
+        context: AgentContext, name: str, job: Job, save: str, listing: Listing | None = None, cause: str = ""
     ) -> Iterator[ShareUpload]:
         """Yield an upload. No other may begin until its records are committed, or both would use the same numbers."""
         key, token = (id(context), name, job.epoch(save), job.host), object()
         if _writing.setdefault(key, token) is not token:
             raise StreamError(Reason(Code.CONFLICT, f"this host's share of {name} is being stored already"))
         try:
-            upload = ShareUpload(context, name, job, save, listing)
+            upload = ShareUpload(context, name, job, save, listing, cause)
             try:
                 yield upload
             finally:

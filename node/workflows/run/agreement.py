@@ -174,7 +174,7 @@ class Agreement:
         resumption, told = self.resumption, False
         until = time.monotonic() + resumption.seconds
         while True:
-            rows = self._saves.rows()
+            rows = [row for row in self._saves.rows() if not row.get("abandoned")]
             saves = newest_step(rows, self._failed)
             newest = saves[0] if saves else next(iter(rows), None)
             if newest is None or self._is_replaced(newest, listing, local):

@@ -45,15 +45,19 @@ def newest_step(rows: Sequence[Row], without: Collection[str] = ()) -> list[Row]
     newest = next(steps, [])
     before = next((saves for saves in steps if saves[0] not in newest), [])
     is_torn = before and before[0]["job"] == newest[0]["job"] and _series_in(newest) < _series_in(before)
-    return before if is_torn else newest
+    return before if is_torn and not newest[0].get("rolled_back") else newest
 
 
 def _series_in(saves: Sequence[Row]) -> set[str]:
     return {series_key(row["path"]) for row in saves if not BEST.search(row["path"].rpartition("/")[2])}
 
 
+def _is_last_resort(row: Row) -> bool:
+    return BEST.search(row["path"].rpartition("/")[2]) is not None and not row.get("rolled_back")
+
+
 def _usable_steps(rows: Sequence[Row], without: Collection[str]) -> Iterator[list[Row]]:
-    for row in sorted(rows, key=lambda row: bool(BEST.search(row["path"].rpartition("/")[2]))):
+    for row in sorted(rows, key=_is_last_resort):
         step = step_of(row["path"])
         alike = (
             each for each in rows if step is not None and (each["job"], step_of(each["path"])) == (row["job"], step)

@@ -6,7 +6,7 @@ import pytest
 
 from protocol.composites import Position, index_name
 from protocol.shares.records import Job
-from protocol.streams.save_order import has_advanced, is_continued, ranked_time_ms
+from protocol.streams.save_order import Rollback, has_advanced, is_continued, ranked_time_ms
 from tests.protocol.core.test_shares import JOB, RUN, History, commit, second, share_of
 from tests.support.cores import NOW, record
 
@@ -76,5 +76,5 @@ def test_only_a_later_attempt_s_checkpoint_replaces_a_save():
     history.bench.has(snapshot(2))
     commit(history.bench, OURS, "step-5", 100, NOW)
     (save,) = history.bench.core.streams.saves_below(RUN)
-    assert [is_continued(save, [snapshot(generation)]) for generation in (1, 2, 3)] == [False, False, True]
+    assert [is_continued(save, Rollback(), [snapshot(generation)]) for generation in (1, 2, 3)] == [False, False, True]
     assert [has_advanced(path, "step-5") for path in ("step-4", "step-6", "eval/step-6")] == [False, True, False]

@@ -1,0 +1,37 @@
+"""Retires multi-host saves, and logs each retirement with its rule."""
+
+from __future__ import annotations
+
+from node.runtime.context import AgentContext
+from node.streams import retiring
+from node.streams.writer import ask_all
+from node.watch.pruner import BLOCKED
+from protocol.effects import Report
+from protocol.streams import save_retention
+from protocol.streams.save_order import run_of
+from protocol.streams.save_retention import Pruning
+from protocol.streams.summary import short_name
+
+
+async def prune_saves(context: AgentContext, folder: str) -> None:
+    """Apply the retention policy to a directory of names. Raises StreamError."""
+    await _apply(context, folder, save_retention.plan(context.core.streams, folder))
+
+
+async def make_space(context: AgentContext, folder: str) -> bool:
+    """Retire an old save if a new one finds no space. Returns whether all must stay instead. Raises StreamError."""
+    pruning = save_retention.plan_for_space(context.core.streams, context.core.rotation, folder)
+    await _apply(context, folder, pruning)
+    return pruning.is_blocked
+
+
+def report_blocked(context: AgentContext, name: str) -> None:
+    run = short_name(run_of(name))
+    context.report(Report("error", "save_refused", f"{run} {BLOCKED.format(name=run)}"))
+
+
+async def _apply(context: AgentContext, folder: str, pruning: Pruning) -> None:
+    await retiring.decide(context, folder, pruning.decisions)
+    await ask_all(context, pruning.retirements())
+    for save, why in pruning.retired:
+        context.report(Report("info", "snapshot_retired", f"retired save {save.id} of {save.name}: {why}"))

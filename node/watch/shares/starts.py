@@ -1,0 +1,47 @@
+"""Notices on a job's first host that the job ignores the save which was restored for it."""
+
+from __future__ import annotations
+
+import os
+from itertools import islice
+
+from node.watch.checkpoints import is_log
+from node.watch.reads import Reads
+from node.watch.registry import Registration
+from protocol.holds import Cause
+from storage.snapshots.entries import path_problem
+
+FILES_MAX = 1_000  # of one checkpoint that are watched for reads
+
+
+class JobStart:
+    """The start of one job. `spore run` adds `resumes` and `again` to the job's fields. Use one thread at a time."""
+
+    def __init__(self, registration: Registration) -> None:
+        self._root, self._job = registration.path, registration.job or {}
+        self._reads: Reads | None = None
+        self.cause = Cause.STARTED_AGAIN.value if self._job.get("again") else ""
+
+    def expect_read(self) -> None:
+        """Begin to watch the restored save's files. Call it before the command starts."""
+        checkpoint = self._job.get("resumes")
+        if self._job.get("host") or type(checkpoint) is not str or path_problem(checkpoint):
+            return
+        walked = os.walk(os.path.join(self._root, checkpoint))
+        paths = (os.path.relpath(f"{folder}/{name}", self._root) for folder, _, names in walked for name in names)
+        files = dict.fromkeys(islice((path for path in paths if not is_log(path)), FILES_MAX), checkpoint)
+        self._reads = Reads(self._root, files)
+
+    def note_saving(self) -> None:
+        """Note that the job has begun a save. Call it before the agent opens any of that save's files."""
+        reads, self._reads = self._reads, None
+        if reads is not None:
+            reads.poll()
+            if not (reads.was_read or reads.is_blind):
+                self.cause = Cause.NOT_RESUMED.value
+            reads.close()
+
+    def close(self) -> None:
+        reads, self._reads = self._reads, None
+        if reads is not None:
+            reads.close()
