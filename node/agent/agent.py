@@ -105,7 +105,7 @@ class Agent(AgentContext):
         self.streams = Streams(self)
         self.live = LiveFiles(self, self.streams)
         self.directories = Directories(self, self.streams)
-        self.watches = Watches(self, self.streams)
+        self.watches = Watches(self, self.streams, self.runs.live_node)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
         self.speculative_uploader = SpeculativeUploader(self)

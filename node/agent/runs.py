@@ -4,34 +4,50 @@
     spore/run-claims/watch/NAME   written by a node that wants the lease; a live writer answers by rewriting the lease
     spore/runs/watch/NAME/seat-H  the lease of one host of a multi-host run, with its `note` for the other hosts
 
-The newest lease record wins on every node. A writer that finds another token in it stops its command, so two writers
-that start at the same time or on both sides of a partition become one as soon as their nodes can talk.
+The lease with the highest term wins on every node (see `protocol.streams.leases`). A writer that finds another token in
+it stops its command, so two writers that start at the same time or on both sides of a partition become one as soon as
+their nodes can talk.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from node.ipc.errors import ApiError
-from node.ipc.runs import INTERRUPTED, RUNNING, SEAT
-from protocol.errors import Code
+from node.ipc.runs import INTERRUPTED, RUNNING, SEAT, STOPPED
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import CatchUp, Declare
 from protocol.fleet import RESERVED_KIND
-from protocol.values import NodeId, Record, text_in
+from protocol.streams import leases, order
+from protocol.streams.leases import LEASES, Lease, Result
+from protocol.values import Hlc, NodeId, Record, text_in
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-LEASES, CLAIMS = f"{RESERVED_KIND}/runs/watch/", f"{RESERVED_KIND}/run-claims/watch/"
+CLAIMS = f"{RESERVED_KIND}/run-claims/watch/"
 POLL_SECONDS = 0.05
 SILENT_SECONDS = 10.0  # a writer renews its lease twice a second; one that is silent this long was killed or suspended
 # How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
 ANSWER_HERE_SECONDS, ANSWER_ALIVE_SECONDS, ANSWER_DOWN_SECONDS = 3.0, 15.0, 1.0
 SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 PROBE_SECONDS_MAX = 1.0  # between requests for the peers' sketches
+CONCLUDE_SECONDS = 0.5  # to hear of a later attempt, before the last snapshot of this one is called safe
 STRAGGLERS_SECONDS = 2.0  # for the remaining peers once enough have answered; a destroyed one never does
+
+
+@dataclass(slots=True)
+class Tenure:
+    """An attempt that took its lease from this agent process."""
+
+    token: str
+    term: Hlc  # 0 if this node had not caught up
+    forced: bool = False
+    final: Record | None = None  # the durable snapshot that its command ended with
 
 
 class RunLeases:
@@ -43,6 +59,8 @@ class RunLeases:
         self._stopping: set[str] = set()  # the live runs whose command was asked to stop
         self._notes: dict[str, tuple[str, str]] = {}  # the token and latest note of each seat that is live here
         self._ending: set[str] = set()  # the runs whose end is being written
+        self.tenures: dict[str, Tenure] = {}  # by the name of the lease
+        self._has_caught_up = False  # at the last attempt
         self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
         self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
 
@@ -63,8 +81,17 @@ class RunLeases:
         )
         return INTERRUPTED if state == RUNNING and not live else state
 
+    def live_node(self, run: str) -> NodeId:
+        """Return the node on which a run is live, or ""."""
+        lease = self.lease(run)
+        return lease.origin if lease is not None and self.state(lease) == RUNNING else ""
+
     async def caught_up(self, seconds: float) -> bool:
         """Wait until this node has all the records that enough peers had when this call began."""
+        self._has_caught_up = await self._catch_up(seconds)
+        return self._has_caught_up
+
+    async def _catch_up(self, seconds: float, stragglers_seconds: float = STRAGGLERS_SECONDS) -> bool:
         context, began, pause = self._context, time.monotonic(), POLL_SECONDS
         core, since_ms, probe_at = context.core, context.now_ms(), began
         while True:
@@ -73,7 +100,7 @@ class RunLeases:
                 probe_at = time.monotonic() + pause
                 pause = min(PROBE_SECONDS_MAX, pause * 1.5) if core.members.sessions else POLL_SECONDS
             level, waited = core.anti_entropy.level_with(since_ms), time.monotonic() - began
-            if self._are_enough(level) and (level >= {*core.members.sessions} or waited > STRAGGLERS_SECONDS):
+            if self._are_enough(level) and (level >= {*core.members.sessions} or waited > stragglers_seconds):
                 return True
             if waited > seconds:
                 return False
@@ -101,23 +128,47 @@ class RunLeases:
         members, keepers = self._context.core.members, self._keepers()
         if not keepers:
             return bool(level) or not members.has_contact()
-        absent = len(self.absent())
-        present = len(keepers) - absent + (not members.is_ephemeral(self._context.node))
+        present, absent = self._count()
         return absent < present and not level.isdisjoint(keepers)
+
+    def _count(self) -> tuple[int, int]:
+        """Count the persistent nodes that are alive, including this one, and those that are not."""
+        absent = len(self.absent())
+        is_persistent = not self._context.core.members.is_ephemeral(self._context.node)
+        return len(self._keepers()) - absent + is_persistent, absent
+
+    async def conclude(self, run: str, final: Record) -> Reason:
+        """Make a durable snapshot the result of a run's attempt. Returns why another attempt may have replaced it."""
+        lease, tenure = self.lease(run), self.tenures.get(run)
+        if lease is None or (tenure is None and run not in self._expiries):
+            return NO_REASON  # a plain watch, or another host's
+        tenure = self.tenures.setdefault(run, Tenure(text_in(lease.meta, "token"), 0))  # the agent has restarted
+        await self._catch_up(CONCLUDE_SECONDS, CONCLUDE_SECONDS / 2)
+        lease = self.lease(run) or lease
+        if text_in(lease.meta, "token") != tenure.token:
+            return Reason(Code.CONFLICT, f"{lease.origin} has taken over the run")
+        if leases.is_outnumbered(*self._count()) and not tenure.forced:
+            why = "most persistent nodes cannot be reached, so another machine may have taken over the run"
+            return Reason(Code.PEER_UNREACHABLE, why)
+        tenure.final = final
+        return NO_REASON
 
     async def acquire(self, run: str, token: str) -> None:
         """Take a run's lease, unless its writer proves to be alive. Raises ApiError."""
         lease = self.lease(run)
         if lease is not None and text_in(lease.meta, "state") in (RUNNING, INTERRUPTED):
             await self._claim(run, lease)
-        await self._write(run, token, RUNNING)
+        present, absent = self._count()
+        starts_term = self._has_caught_up and not leases.is_outnumbered(present, absent)
+        stamp = await self._write(run, token, RUNNING, starts_term=starts_term)
+        self.tenures[run] = Tenure(token, stamp if starts_term else 0)
         self._keep_live(run, token)
 
     async def _claim(self, run: str, lease: Record) -> None:
         context, members, began = self._context, self._context.core.members, time.monotonic()
         if text_in(lease.meta, "state") == INTERRUPTED or members.has_left(lease.origin):
             return
-        await self._declare(CLAIMS + run, (("lease", lease.hlc),))
+        await self._declare(Declare(0, CLAIMS + run, (("lease", lease.hlc),)))
         while (newest := self.lease(run)) == lease or newest is None:
             elsewhere = ANSWER_ALIVE_SECONDS if members.is_alive(lease.origin) else ANSWER_DOWN_SECONDS
             if time.monotonic() - began > (ANSWER_HERE_SECONDS if lease.origin == context.node else elsewhere):
@@ -162,11 +213,29 @@ class RunLeases:
         self._ending.add(run)
         try:
             if ours:
-                await self._write(run, token, state, code)
+                await self._write(run, token, state, code, self._result(run, token))
         finally:
+            if state != INTERRUPTED and (tenure := self.tenures.get(run)) and tenure.token == token:
+                del self.tenures[run]
             self._ending.discard(run)
             if ours or lease is None or lease.origin != self._context.node:
                 self._forget(run)
+
+    def _result(self, run: str, token: str) -> Result | None:
+        tenure = self.tenures.get(run)
+        if tenure is None or tenure.token != token or tenure.final is None:
+            return None
+        return order.result_for(self._context.core.streams, run, tenure.final, tenure.term)
+
+    async def roll_back(self, run: str, index: Record) -> None:
+        """Make a snapshot the one that the next attempt continues. Raises ApiError, also if the run is live."""
+        if not await self.caught_up(ANSWER_ALIVE_SECONDS):
+            message = f"cannot tell whether {run} is live elsewhere, because too few nodes answer; see `spore peers`"
+            raise ApiError(message, code=Code.PEER_UNREACHABLE)
+        token = secrets.token_hex(8)
+        await self.acquire(run, token)
+        self.tenures[run].final = index
+        await self.end(run, token, STOPPED, -1)
 
     def _keep_live(self, run: str, token: str) -> None:
         if (expiry := self._expiries.get(run)) is not None:
@@ -182,15 +251,24 @@ class RunLeases:
         if (expiry := self._expiries.pop(run, None)) is not None:
             expiry.cancel()
 
-    async def _write(self, run: str, token: str, state: str, code: int = -1) -> None:
-        """Write a lease. It keeps its note, which may be newer than the last committed record."""
-        meta = lease.meta if (lease := self.lease(run)) is not None else ()
-        writer, note = self._notes.get(run) or (text_in(meta, "token"), text_in(meta, "note"))
-        optional: list[tuple[str, str | int]] = [("exit", code)] if code >= 0 else []
-        optional += [("note", note)] if note and writer == token else []
-        await self._declare(LEASES + run, (("state", state), ("token", token), *optional))
+    async def _write(
+        self, run: str, token: str, state: str, code: int = -1, result: Result | None = None, starts_term: bool = False
+    ) -> Hlc:
+        """Write a lease, and return its timestamp.
 
-    async def _declare(self, name: str, meta: tuple[tuple[str, str | int], ...]) -> None:
-        answer = await self._context.ask(lambda number: Declare(number, name, meta))
+        The lease keeps the run's last result, and its note, which may be newer than the last committed record.
+        """
+        ctx = self._context.core.ctx
+        known = leases.current_lease(ctx, run) or Lease("", "")
+        writer, note = self._notes.get(run) or (known.token, known.note)
+        lease = Lease(
+            state, token, code if code >= 0 else None, note if writer == token else "", result or known.result
+        )
+        return (await self._declare(leases.written(ctx, run, lease, starts_term))).hlc
+
+    async def _declare(self, event: Declare) -> Record:
+        answer = await self._context.ask(lambda number: replace(event, request=number))
         if answer.error:
             raise ApiError(answer.error)
+        assert answer.record is not None, "the core answers a declaration with its record"
+        return answer.record

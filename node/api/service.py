@@ -14,6 +14,7 @@ from node.api.handlers.conflict import ConflictHandler
 from node.api.handlers.directories import DirectoryHandler
 from node.api.handlers.find import FindHandler
 from node.api.handlers.get import GetHandler
+from node.api.handlers.history import HistoryHandler
 from node.api.handlers.listing import ListingHandler
 from node.api.handlers.node import NodeHandler
 from node.api.handlers.policy import PolicyHandler
@@ -65,6 +66,7 @@ class Service(AgentApi):
             "directories": directories,
             "find": FindHandler(agent),
             "get": GetHandler(agent),
+            "history": HistoryHandler(agent),
             "listing": listing,
             "node": NodeHandler(agent),
             "policy": policy,

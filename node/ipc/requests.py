@@ -144,6 +144,9 @@ ROUTES: Mapping[str, Route] = {
     ),
     "snapshots": Route("watch", {"name": _TEXT}),
     "part": Route("watch", {"name": _TEXT, "snapshot": _TEXT, "digest": _WORD}, takes_user=True),
+    "hold": Route("history", {"name": _TEXT, "label": _TEXT, "snapshot": _WORD}, takes_user=True),
+    "release": Route("history", {"name": _TEXT, "label": _TEXT}, takes_user=True),
+    "rollback": Route("history", {"name": _TEXT, "snapshot": _TEXT}, takes_user=True),
     "restored": Route("watch", {"name": _TEXT, "path": _TEXT, "snapshot": _TEXT}, takes_user=True),
     "latest": Route("listing", {"glob": _TEXT}),
     "resolve": Route("resolve", {"text": _TEXT, "path": _WORD, "exists": _FLAG}),
@@ -221,6 +224,19 @@ ROUTES: Mapping[str, Route] = {
     "runs": Route("runs", {}),
     "run_state": Route("runs", {"run": _TEXT, "timeout_seconds": _SECONDS}),
     "run_begin": Route("runs", {"run": _TEXT, "token": _TEXT}),
+    "run_attempt": Route(
+        "runs",
+        {
+            "run": _TEXT,
+            "token": _TEXT,
+            "name": _TEXT,
+            "path": _TEXT,
+            "command": _WORD,
+            "again": _FLAG,
+            "force": _FLAG,
+        },
+    ),
+    "run_started": Route("runs", {"name": _TEXT}, takes_user=True),
     "run_hold": Route(
         "runs", {"run": _TEXT, "token": _TEXT, "stopping": _FLAG, "deadline": Argument(float, 0.0, 1e12)}
     ),

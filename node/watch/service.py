@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -19,12 +20,13 @@ from node.streams.writer import StreamError
 from node.watch import leftovers, registry
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
+from node.watch.terms import AttemptTerms
 from protocol.composites import Position, position_of
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
 from protocol.names import called, check_path
 from protocol.shares.records import Job
-from protocol.streams import pruning
+from protocol.streams import order, pruning
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, short_name, snapshot_id
 from protocol.values import Digest, Record
@@ -49,13 +51,16 @@ _CATEGORIES: dict[Code, Category] = {
 class Watches:
     """Owns the registry and the running watches. `user` is a socket user's id, or 0 for root and the agent's user."""
 
-    def __init__(self, context: AgentContext, streams: Streams) -> None:
+    def __init__(self, context: AgentContext, streams: Streams, live_node: Callable[[str], str]) -> None:
+        """`live_node` returns the node on which a run is live, or ""."""
         self._context, self._streams = context, streams
         self._registrations: list[Registration] = []
         self._changing, self._saving = asyncio.Lock(), asyncio.Lock()
         self._damage: Reason | None = None
         self.active: dict[str, Watch] = {}  # by short name
         self.shares = Shares(context)
+        self._attempts: dict[str, AttemptTerms] = {}  # by the path that each attempt is about to watch
+        self.live_node = live_node
 
     async def start(self) -> None:
         """Resume the registered watches. Their first scans run in the background."""
@@ -125,6 +130,11 @@ class Watches:
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
         return watch
 
+    def announce(self, path: str, terms: AttemptTerms) -> None:
+        """Note that an attempt of `spore run` is about to watch a directory."""
+        others = [(each, known) for each, known in self._attempts.items() if known.name != terms.name]
+        self._attempts = dict(others[-WATCHES_MAX:]) | {path: terms}
+
     async def watch(
         self,
         path: str,
@@ -159,9 +169,15 @@ class Watches:
             if len(self.active) >= WATCHES_MAX:
                 message = f"this node has {WATCHES_MAX} watches already; watch a common parent directory instead"
                 raise ApiError(message, code=Code.LIMIT_EXCEEDED)
-            registration = self._registration_for(path, short_name(name), user, force)
+            terms = self._attempts.pop(path, None)
+            terms = terms if terms is not None and terms.name == short_name(name) else None
+            registration = self._registration_for(path, short_name(name), user, force, is_run=terms is not None)
             registration.active, registration.user = True, user
             registration.is_attempt = leftovers.has_attempt(self._context, registration)
+            registration.command = terms.command if terms else ""
+            highest = order.highest_generation(self._context.core.streams, registration.name)
+            if terms is not None or registration.generation < highest:
+                registration.generation = self._next_generation(registration.name, terms.term if terms else 0)
             registration.keep_last = keep_last or registration.keep_last
             registration.job, registration.series = job, series or registration.name
             registration.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if job else 0
@@ -194,13 +210,17 @@ class Watches:
                 raise ApiError(f"{path} is inside {own}, where spore writes; watch a directory outside it", EXIT_USAGE)
         return str(real)
 
-    def _registration_for(self, path: str, name: str, user: int, force: bool) -> Registration:
+    def _registration_for(self, path: str, name: str, user: int, force: bool, is_run: bool) -> Registration:
         """Return the registration that continues the directory's stream, or a new one with an unused name."""
+        if name and not is_run and (node := self._writer_elsewhere(name)):
+            message = f"the run {name} is live on {node}; watch this directory under another --name"
+            raise ApiError(message, code=Code.CONFLICT)
         for known in reversed(self._registrations):
             is_meant = known.path == path and name in ("", known.name) and user in (0, known.user)
             if (
                 is_meant
                 and known.name not in self.active
+                and (name or not self.live_node(known.name))
                 and (self._continues(known) or not self._is_taken(known.name))
             ):
                 return known
@@ -212,7 +232,7 @@ class Watches:
         for candidate in candidates:
             if len(check_path(candidate).encode()) > NAME_BYTES_MAX:
                 raise ApiError(f"a watch's name has at most {NAME_BYTES_MAX} bytes", EXIT_USAGE, code=Code.INVALID_NAME)
-            if not self._is_taken(candidate):
+            if not self._is_taken(candidate) and (name or not self.live_node(candidate)):
                 return Registration(candidate, path)
         if force and name not in self.active and self._may_supersede(name, user):
             return Registration(name, path, generation=self._next_generation(name))
@@ -225,20 +245,27 @@ class Watches:
     def _may_supersede(self, name: str, user: int) -> bool:
         return all(Summary.of(index).allows(user) for index in snapshots_of(self._context.core.streams, name))
 
-    def _next_generation(self, name: str) -> int:
-        known = snapshots_of(self._context.core.streams, name)
-        return max((Summary.of(index).generation for index in known), default=0) + 1
+    def _writer_elsewhere(self, name: str) -> str:
+        """Return where a run is live. An older `spore run` on this node states no terms, so it may be the caller."""
+        node = self.live_node(name)
+        is_announced = name in self.active or any(terms.name == name for terms in self._attempts.values())
+        return node if node != self._context.node or is_announced else ""
+
+    def _next_generation(self, name: str, term: int = 0) -> int:
+        return order.next_generation(self._context.core.streams, name, term)
 
     def _is_taken(self, name: str) -> bool:
         return name in self.active or bool(snapshots_of(self._context.core.streams, name))
 
     def _continues(self, registration: Registration) -> bool:
         """Whether a directory had the stream's newest snapshot when it was last restored or watched."""
-        newest = snapshots_of(self._context.core.streams, registration.name)[:1]
-        return any(
-            Summary.of(index).watch == registration.id or Summary.of(index).generation < registration.generation
-            for index in newest
-        )
+        view, name = self._context.core.streams, registration.name
+        newest = next(iter(snapshots_of(view, name)), None)
+        if newest is None:
+            return False
+        if Summary.of(newest).watch == registration.id or snapshot_id(newest) == registration.parent:
+            return True
+        return order.highest_generation(view, name) < registration.generation
 
     def superseded(self, name: str, index: Record) -> list[str]:
         """Return the directories here that had a stream before the directory of this snapshot continued it."""
@@ -259,14 +286,17 @@ class Watches:
         """Stop a watch and keep its snapshots. Raises ApiError and StoreError."""
         async with self._changing:
             watch = self.find(name_or_path, user)
-            watch.registration.active = False
-            try:
-                await self._save()
-            except Exception:
-                watch.registration.active = True
-                raise
-            await self._stop(watch)
+            await self._end(watch)
             return watch
+
+    async def _end(self, watch: Watch) -> None:
+        watch.registration.active = False
+        try:
+            await self._save()
+        except Exception:
+            watch.registration.active = True
+            raise
+        await self._stop(watch)
 
     async def restored(self, name: str, path: str, index: Record, user: int) -> None:
         """Note that a snapshot was restored into a directory, so that a watch of it continues that snapshot."""
@@ -276,7 +306,12 @@ class Watches:
             new.generation, new.restored_ns = self._next_generation(name), time.time_ns()
             if name in self.active and self.active[name].registration.path == path:
                 watch = self.find(name, user)
+                if node := self.live_node(name) if not watch.registration.is_attempt else "":
+                    message = f"the run {name} is live on {node}; watch this directory under another --name"
+                    await self._end(watch)
+                    raise ApiError(message, code=Code.CONFLICT)
                 new.active, new.user, new.keep_last = True, watch.registration.user, watch.registration.keep_last
+                new.is_attempt, new.command = watch.registration.is_attempt, watch.registration.command
                 await self._stop(watch)
                 self._start(new)
             self._registrations = [*(r for r in self._registrations if (r.name, r.path) != (name, path)), new]

@@ -16,7 +16,7 @@ from protocol.values import Record
 
 TEXT_BYTES_MAX = 160  # per path; all fields together have 780 bytes
 OWNERS_MAX = 8
-COMMAND_CHARACTERS_MAX = 32
+COMMAND_BYTES_MAX = 40
 _PLAIN_WORD = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./+-]*")
 _ALWAYS = ("size", "files", "private_to")
 
@@ -79,7 +79,7 @@ def command_of(words: Sequence[str]) -> str:
     digest = blake2b("\0".join(words).encode(errors="replace"), digest_size=4).hexdigest()
     plain = takewhile(lambda word: _PLAIN_WORD.fullmatch(word) is not None, words[:2])
     names = " ".join(word.rpartition("/")[2] for word in plain)
-    return f"{digest} {names[:COMMAND_CHARACTERS_MAX]}".rstrip()
+    return f"{digest} {names}"[:COMMAND_BYTES_MAX].rstrip()
 
 
 def stream_of(name: str) -> str:

@@ -10,16 +10,26 @@ from dataclasses import dataclass
 from typing import Any, TypedDict
 
 from node.agent.agent import Agent
-from node.agent.runs import LEASES, POLL_SECONDS
+from node.agent.runs import POLL_SECONDS
 from node.api.handlers.watch import WatchHandler
+from node.api.run_history import ProtectionRow, protections_of
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, SEAT, require_lease_name, require_run_name
+from node.streams import retiring
+from node.streams.writer import StreamError
+from node.watch.terms import AttemptTerms
 from protocol.clock import stamp_ms
-from protocol.streams.summary import stream_of
-from protocol.values import number_in, text_in
+from protocol.errors import Code, reason_of
+from protocol.holds import Cause
+from protocol.streams import order, regressions
+from protocol.streams.leases import LEASES
+from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
+from protocol.streams.watch_retention import Suspect, WatchPolicy
+from protocol.values import Record, number_in, text_in
 
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
+SCAN_SECONDS = 10.0  # that a command's start waits for the first scan
 
 
 class RunState(TypedDict):
@@ -33,11 +43,13 @@ class RunState(TypedDict):
 
 
 class RunNews(TypedDict):
-    """The response to `run_hold`: the node that took the run over, and the deadline and text of a preemption notice."""
+    """The response to `run_hold`: who took the run over, a preemption notice, and what the user must be told."""
 
     taken_by: str
     deadline: float | None
     notice: str
+    protections: list[ProtectionRow]
+    alert: str
 
 
 class SeatRow(TypedDict):
@@ -113,12 +125,46 @@ class RunsHandler:
         caught_up = await leases.caught_up(timeout_seconds)
         lease = leases.lease(require_run_name(run))
         node, state = (lease.origin, leases.state(lease)) if lease is not None else ("", "")
-        here = node == self.agent.node
+        ranked = order.snapshots_of(self.agent.core.streams, run)
+        is_rolled_back = ranked[:1] != order.newest_first(ranked)[:1]
+        here = node == self.agent.node and not is_rolled_back
         return {"caught_up": caught_up, "absent": leases.absent(), "state": state, "node": node, "here": here}
 
     async def run_begin(self, run: str, token: str) -> JsonObject:
         await self.agent.runs.acquire(require_lease_name(run), _token(token))
-        return {**self._news("")}
+        return {**self._news(run, "")}
+
+    async def run_attempt(
+        self, run: str, token: str, name: str, path: str, command: str, again: bool, force: bool
+    ) -> JsonObject:
+        """Announce the watch `name` that the holder of a lease starts next, and protect what it may displace."""
+        tenure = self.agent.runs.tenures.get(require_lease_name(run))
+        if name.partition("/")[0] != run.partition(SEAT)[0] or len(command.encode()) > COMMAND_BYTES_MAX:
+            raise ApiError("run_attempt needs a watch of this run, and a short command", EXIT_USAGE)
+        lease = self.agent.runs.lease(run)
+        if lease is None or text_in(lease.meta, "token") != _token(token):
+            raise ApiError(f"another attempt has taken over {name}", code=Code.CONFLICT)
+        self.agent.watches.announce(path, AttemptTerms(name, command, tenure.term if tenure else 0))
+        if tenure is not None:
+            tenure.forced = force
+        view = self.agent.core.streams
+        base = next(filter(view.is_available, order.snapshots_of(view, name)), None)
+        if base is not None and (cause := regressions.cause_at_start(Summary.of(base), path, command, again)):
+            await self._protect(name, order.history_of(view, base), cause)
+        return {**self._news(run, "")}
+
+    async def _protect(self, name: str, history: list[Record], cause: Cause) -> None:
+        stream, keep_last = stream_of(name), Summary.of(history[0]).keep_last
+        policy = WatchPolicy(self.agent.core.streams, stream, history, keep_last, [Suspect(history, cause)])
+        try:
+            await retiring.decide(self.agent, stream, policy.decisions())
+        except StreamError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def run_started(self, name: str, user: int) -> JsonObject:
+        """Note that a command starts next. Until it has read the restored checkpoint, a save is a regression."""
+        await self.agent.watches.find(name, user).expect_command(SCAN_SECONDS)
+        return {}
 
     async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
         """Renew a lease. Responds early if the run is claimed or taken, or the notice's deadline is not `deadline`.
@@ -127,11 +173,11 @@ class RunsHandler:
         """
         leases, until = self.agent.runs, time.monotonic() + HOLD_SECONDS
         taken_by = await leases.renew(require_lease_name(run), _token(token), stopping)
-        while not (taken_by or (self._news("")["deadline"] or 0.0) != deadline or time.monotonic() >= until):
+        while not (taken_by or (self._notice()["at"] or 0.0) != deadline or time.monotonic() >= until):
             await asyncio.sleep(POLL_SECONDS * 2)
             if leases.is_claimed(run):
                 break
-        return self._news(taken_by)
+        return self._news(run, taken_by)
 
     async def run_meet(self, run: str, token: str, note: str) -> list[SeatRow]:
         """Put a note into the lease of the seat `run`, and list all seats of its run."""
@@ -158,12 +204,22 @@ class RunsHandler:
             raise ApiError(f"run_end: 'state' must be one of {', '.join(END_STATES)}", EXIT_USAGE)
         await self.agent.runs.end(require_lease_name(run), _token(token), state, exit_code)
         self.agent.runs.writers_ended = last and not user
-        return {"state": state}
+        return {"state": state, "protections": protections_of(self.agent.core.streams, run)}
 
-    def _news(self, taken_by: str) -> RunNews:
+    def _news(self, run: str, taken_by: str) -> RunNews:
+        notice, watch = self._notice(), self.agent.watches.active.get(run)
+        return {
+            "taken_by": taken_by,
+            "deadline": notice["at"],
+            "notice": notice["why"],
+            "protections": protections_of(self.agent.core.streams, run),
+            "alert": watch.pruner.alert if watch else "",
+        }
+
+    def _notice(self) -> dict[str, Any]:
         coming = [each for each in self.notices().get("coming", ()) if each["at"] is not None]
         first: dict[str, Any] = min(coming, key=lambda each: each["at"], default={"at": None, "why": ""})
-        return {"taken_by": taken_by, "deadline": first["at"], "notice": first["why"]}
+        return first
 
 
 def _token(token: str) -> str:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
 from node.api.reader import Copy, open_copy
+from node.api.run_history import kept_facts
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.streams.writer import StreamError, wait_for_copies
@@ -21,6 +22,7 @@ from protocol.fleet import WATCH_KIND
 from protocol.shares.records import InvalidShareError, is_shared
 from protocol.streams.durability import Demand, is_durable
 from protocol.streams.order import snapshots_of
+from protocol.streams.reasons import reasons_for
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of, taken_at
 from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import Record
@@ -96,6 +98,7 @@ class WatchHandler:
             "node": index.origin if index else "",
             "path": summary.path,
             "line": summary.line,
+            "command": summary.command,
             "files": summary.files,
             "bytes": summary.size,
             "checkpoint": summary.checkpoint,
@@ -114,15 +117,19 @@ class WatchHandler:
         return is_durable(view, index, Demand(backed_up=backed_up))
 
     async def snapshots(self, name: str) -> list[JsonObject]:
-        """List the snapshots of a watched directory, newest first."""
+        """List the snapshots of a watched directory, the current one first, each with the reason that it is kept."""
         view = self.agent.core.streams
         known = snapshots_of(view, name)
         if not known:
             message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
             raise ApiError(message, code=Code.NOT_FOUND)
+        watch = self.agent.watches.active.get(short_name(name))
+        reasons = reasons_for(view, name, watch.registration.keep_last if watch else 0)
         rows = []
         for index in known:
-            rows.append(self._described(index) | {"available": view.is_available(index)})
+            rows.append(
+                self._described(index) | {"available": view.is_available(index)} | kept_facts(reasons[index.key])
+            )
             await asyncio.sleep(0)
         return rows
 
@@ -147,6 +154,8 @@ class WatchHandler:
             why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
             ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
             behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
+        if ended and index is not None and not why:
+            why = await agent.runs.conclude(watch.registration.name, index)
         # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
         ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)
         pending = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]

@@ -3,48 +3,119 @@
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_table
+from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
+from protocol.errors import Code
 
 NAMED_MAX = 3
 
 
-@command("spore restore run7 outputs", "spore restore run7 old --at 2h", "spore restore run7 --list", wide=True)
+@command(
+    "spore restore run7 outputs",
+    "spore restore run7 old --at 2h",
+    "spore restore run7 --list",
+    "spore restore run7 --hold paper",
+    wide=True,
+)
 @click.argument("watched", metavar="NAME")
 @click.argument("path", metavar="[PATH]", required=False, type=UserPath(file_okay=False))
 @click.option("--at", metavar="TIME", help="The state at a time, such as '2026-03-01 14:30', or 2h for two hours ago.")
 @click.option("--from", "node", metavar="NODE", default="", help="Consider only the snapshots that this node took.")
+@click.option("--snapshot", metavar="ID", default="", help="Restore or hold this snapshot; --list shows the ids.")
 @click.option("--keep-extra", is_flag=True, help="Leave local files that the snapshot does not have.")
-@click.option("--list", "listing", is_flag=True, help="List the snapshots instead.")
+@click.option("--list", "listing", is_flag=True, help="List the snapshots instead, and why each is kept.")
+@click.option(
+    "--rollback", metavar="ID", help="Make a run continue from this snapshot, and restore it if PATH is given."
+)
+@click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
+@click.option("--release", metavar="LABEL", help="End a hold.")
 def restore(
     watched: str,
     path: Path | None,
     at: str | None,
     node: str,
+    snapshot: str,
     keep_extra: bool,
     listing: bool,
+    rollback: str | None,
+    hold: str | None,
+    release: str | None,
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Recreate a watched directory from its newest snapshot.
+    """Recreate a run or a watched directory from a snapshot, or manage its history.
 
     PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Local
     files that differ are moved to PATH/.spore-aside.
     """
+    choice = Choice(parse_moment(at), node, snapshot)
+    _check_options(path, choice, listing, rollback, hold, release)
     if listing:
         _print_snapshots(ask(directory, "snapshots", name=watched), as_json)
-        return
+    elif hold is not None:
+        _hold(directory, watched, hold, choice, as_json)
+    elif release is not None:
+        facts = ask(directory, "release", name=watched, label=release)
+        print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
+    elif rollback is None:
+        _restore(directory, watched, path or Path(Path(watched).name), choice, keep_extra, as_json)
+    else:
+        facts = ask(directory, "rollback", name=watched, snapshot=rollback)
+        if path is not None:
+            _restore(directory, watched, path, Choice(), keep_extra, as_json)
+        if path is None or not as_json:
+            start = plain(facts["checkpoint"] or f"snapshot {facts['snapshot']}")
+            print_result(facts, as_json, f"the next attempt of {plain(facts['name'])} continues from {start}")
+
+
+class Choice(NamedTuple):
+    """The options that select a snapshot. Without any, it is the current one."""
+
+    at: float | None = None
+    node: str = ""
+    snapshot: str = ""
+
+
+def _check_options(
+    path: Path | None, choice: Choice, listing: bool, rollback: str | None, hold: str | None, release: str | None
+) -> None:
+    if listing + sum(option is not None for option in (rollback, hold, release)) > 1:
+        raise CommandError("use only one of --list, --rollback, --hold and --release", EXIT_USAGE)
+    if path is not None and (hold is not None or release is not None):
+        raise CommandError("--hold and --release restore nothing; leave PATH out", EXIT_USAGE)
+    if choice != Choice() and (rollback is not None or release is not None):
+        raise CommandError(
+            "--rollback and --release name their snapshot; leave --at, --from and --snapshot out", EXIT_USAGE
+        )
+    if choice.snapshot and choice != Choice(snapshot=choice.snapshot):
+        raise CommandError("--snapshot names one snapshot; leave --at and --from out", EXIT_USAGE)
+
+
+def _hold(directory: Path, name: str, label: str, choice: Choice, as_json: bool) -> None:
+    from node.workflows.restore.workflow import matching
+
+    snapshot = choice.snapshot
+    if choice.at is not None or choice.node:
+        snapshot = matching(name, ask(directory, "snapshots", name=name), choice.at, choice.node)[0]["snapshot"]
+    facts = ask(directory, "hold", name=name, label=label, snapshot=snapshot)
+    print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is held as {facts['label']}")
+    if not facts["confirmed"]:
+        message = "too few nodes answer, so the hold has no effect on the others until they do; see `spore peers`"
+        raise CommandError(message, code=Code.PEER_UNREACHABLE)
+
+
+def _restore(directory: Path, name: str, target: Path, choice: Choice, keep_extra: bool, as_json: bool) -> None:
     from dataclasses import asdict
 
     from node.workflows.restore import restore as run
 
-    target = path or Path(Path(watched).name)
-    result = run(directory, watched, target, at=parse_moment(at), node=node, keep_extra=keep_extra, warn=_warn)
+    at, node, snapshot = choice
+    result = run(directory, name, target, at=at, node=node, snapshot=snapshot, keep_extra=keep_extra, warn=_warn)
     if as_json:
         print_json(asdict(result) | {"path": str(target)})
         return
@@ -81,11 +152,22 @@ def _print_snapshots(rows: list[dict[str, Any]], as_json: bool) -> None:
         return
     cells = [
         (
-            *(moment(row["time"]), row["node"], f"{row['files']:,}", in_bytes(row["bytes"]), row["checkpoint"]),
-            row["copies"],
-            "unavailable" if not row["available"] else "durable" if row["durable"] else "not durable",
+            *(row["snapshot"], moment(row["time"]), row["node"], f"{row['files']:,}", in_bytes(row["bytes"])),
+            *(row["checkpoint"], row["copies"], _state(row), _reason(row)),
         )
         for row in rows
     ]
-    headings = ["time", "node", "files", "size", "checkpoint", "copies", "state"]
-    print_table(headings, cells, right=["files", "size", "copies"], spare=["files", "node"])
+    headings = ["id", "time", "node", "files", "size", "checkpoint", "copies", "state", "kept"]
+    print_table(headings, cells, right=["files", "size", "copies"], spare=["files", "node", "copies", "size"])
+
+
+def _state(row: dict[str, Any]) -> str:
+    if not row["available"]:
+        return "unavailable"
+    return "durable" if row["durable"] else "not durable"
+
+
+def _reason(row: dict[str, Any]) -> str:
+    """An agent of an older release states no reason."""
+    reason, until = row.get("kept", ""), row.get("kept_until")
+    return f"{reason}, until {moment(until)}" if until else str(reason)

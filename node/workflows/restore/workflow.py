@@ -59,12 +59,15 @@ def restore(
     *,
     at: float | None = None,
     node: str = "",
+    snapshot: str = "",
     keep_newer: bool = False,
     keep_extra: bool = False,
     leave: Collection[str] = (),
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
+
+    With the id of a `snapshot`, no other is tried.
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
     `keep_newer`, `protocol.streams.local_files` decides what stays, and torn checkpoints are moved aside. The
@@ -73,18 +76,28 @@ def restore(
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled.
     """
     job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, warn)
-    rows = job.candidates(at, node)
+    rows = job.candidates(at, node, snapshot)
     try:
         with job.working_in(destination):
             for _ in range(ROUNDS_MAX):
                 with suppress(_Pruned):
                     return job.first_of(rows)
-                rows = job.candidates(at, node)
+                rows = job.candidates(at, node, snapshot)
     except OSError as error:
         where = error.filename or destination
         message = f"{name} cannot be restored to {where}: {error.strerror}; fix that and run the command again"
         raise CommandError(message, code=code_of(error)) from error
     raise CommandError(f"{name} changes faster than it can be restored; try again", code=Code.UNAVAILABLE)
+
+
+def matching(name: str, known: list[Row], at: float | None, node: str) -> list[Row]:
+    """Return the snapshots that were taken by Unix time `at`, and on `node` if given. Raises CommandError if none."""
+    rows = [row for row in known if (at is None or row["time"] <= at) and node in ("", row["node"])]
+    if not rows:
+        oldest = moment(min(row["time"] for row in known))
+        message = f"no snapshot of {name} matches; the oldest is from {oldest}, and --list shows all"
+        raise CommandError(message, code=Code.NOT_FOUND)
+    return rows
 
 
 class _Pruned(Exception):
@@ -106,14 +119,15 @@ class _Job:
         with Client(self.directory) as client:
             return client.ask(request, name=self.name, **arguments)
 
-    def candidates(self, at: float | None, node: str) -> list[Row]:
+    def candidates(self, at: float | None, node: str, snapshot: str) -> list[Row]:
         """Return the snapshots to try, best first. They all descend from the same directory."""
         known = self._ask("snapshots")
-        rows = [row for row in known if (at is None or row["time"] <= at) and node in ("", row["node"])]
-        if not rows:
-            oldest = moment(min(row["time"] for row in known))
-            message = f"no snapshot of {self.name} matches; the oldest is from {oldest}, and --list shows all"
+        if snapshot:
+            if rows := [row for row in known if row["snapshot"] == snapshot]:
+                return rows
+            message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list shows all"
             raise CommandError(message, code=Code.NOT_FOUND)
+        rows = matching(self.name, known, at, node)
         if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"] and row["available"]}):
             self.warn(
                 f"{', '.join(others)} watched another directory as {self.name}; this restores the one of "

@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
@@ -25,6 +25,7 @@ from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
 from node.workflows.run import EXIT_PREEMPTED, EXIT_UNSAFE
 from node.workflows.run.agreement import Agreement, Start, await_all, marking, shares_disk, watch_name
+from node.workflows.run.history import Announcer, owner_of
 from node.workflows.run.launcher import ALONE, Launch
 from node.workflows.run.lease import ANSWER_SECONDS, Lease
 from node.workflows.run.meeting import Meeting, RegroupError, StopRequestedError
@@ -33,6 +34,7 @@ from node.workflows.run.resume import Resumption, newest_checkpoint
 from node.workflows.run.supervisor import Ending, StoppedEarly, StopRequest, Supervisor
 from node.workflows.run.wrappers import Others, address_of, follow
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
+from protocol.streams.summary import command_of
 from protocol.verdict import decide, evidence_of_run
 
 if TYPE_CHECKING:
@@ -107,6 +109,9 @@ class _Attempt:
         self._address = address_of(options.name, options.launch.host, options.folder)
         self._others = Others(self._address, options.launch.wrappers - 1)
         self._locks = ExitStack()
+        self._announcer = Announcer(options.name, options.folder, _restore_options(options), say)
+        self._command = command_of(options.command)
+        self._starts_again = False
         self._leased_bucket = self._watching = self._stops_agent = self._is_locked = False
         self._outcome = (runs.STOPPED, EXIT_NOT_ACHIEVED)
 
@@ -127,6 +132,9 @@ class _Attempt:
         resumption = Resumption(self._directory, self._name, self._folder, options.wait_seconds, options.force, say)
         known = resumption.state()
         state = self._bucket.state if self._bucket else known["state"]
+        self._starts_again = state == runs.FINISHED
+        if not options.launch.host:
+            self._name_owner(resumption)
         if state == runs.FINISHED and not options.again and (self._bucket or resumption.exists()):
             fetch = "" if self._bucket else f"`spore restore {self._name}` fetches its files, and "
             say(f"{self._name} has finished; {fetch}--again runs the command again")
@@ -146,6 +154,11 @@ class _Attempt:
         with self._starting():
             ending = self._supervisor.run(options.command, _inherited() | variables, self._requested)
         return self._conclude(self._others.joint(ending, self._requested))
+
+    def _name_owner(self, resumption: Resumption) -> None:
+        for snapshot in resumption.snapshots()[:1]:
+            if owner := owner_of(snapshot, self._folder, self._command):
+                say(f"{self._name} was last written in {owner}; if that is another run, choose another --name")
 
     @contextmanager
     def _starting(self) -> Iterator[None]:
@@ -198,7 +211,7 @@ class _Attempt:
     def _acquire(self, name: str) -> Lease:
         if held := next((lease for lease in self._leases if lease.run == name), None):
             return held
-        lease = Lease(self._directory, name, say, self._revive_agent, self.unwatch)
+        lease = Lease(self._directory, name, say, self._revive_agent, self.unwatch, self._hear(name))
         if self._bucket is not None:
             self._bucket.acquire()
             self._leased_bucket = True
@@ -209,6 +222,10 @@ class _Attempt:
         with self._supervisor.blocking():
             lease.keep(lambda: self._supervisor.stopping)
         return lease
+
+    def _hear(self, lease_name: str) -> Callable[[dict[str, Any]], None]:
+        """Only the holder of the run's own lease prints its protections, and not every host."""
+        return self._announcer.hear if lease_name == self._name else lambda news: None
 
     def _prepare_alone(self, agreement: Agreement) -> Start:
         """Restore and watch the directory as its only writer."""
@@ -268,8 +285,14 @@ class _Attempt:
     def _watch(self, start: Start, **shared: object) -> None:
         terms = {"keep_last": self._options.keep_last, "force": not start.continued}
         self._locks.enter_context(recording(self._directory, self._watch_name, self._folder))
-        self._ask("watch", path=str(self._folder), name=self._watch_name, **terms, **shared)
+        lease = self._leases[-1]
+        attempt = {"command": self._command, "again": self._starts_again, "force": self._options.force}
+        place = {"path": str(self._folder), "name": self._watch_name}
+        if news := self._ask_if_supported("run_attempt", run=lease.run, token=lease.token, **place, **attempt):
+            self._hear(lease.run)(news)
+        self._ask("watch", **place, **terms, **shared)
         self._watching = True
+        self._ask_if_supported("run_started", name=self._watch_name)
 
     def _variables(self, start: Start) -> dict[str, str]:
         path = start.checkpoint
@@ -325,6 +348,8 @@ class _Attempt:
                 for torn in taken["pending"]:
                     say(f"{torn['path']} was not completed, and is left out")
                 return why
+            if why.code is Code.CONFLICT:
+                return why
             if sent is None:
                 say(f"waiting until {self._name} is safe: {why}")
             time.sleep(max(0.0, began + FLUSH_SECONDS_MIN - time.monotonic()))
@@ -353,6 +378,15 @@ class _Attempt:
         with Client(self._directory, ANSWER_SECONDS) as client:
             return client.ask(request, **arguments)
 
+    def _ask_if_supported(self, request: str, **arguments: Any) -> Any:
+        """Return None if the agent still runs an older release."""
+        try:
+            return self._ask(request, **arguments)
+        except CommandError as error:
+            if error.code is not Code.UNSUPPORTED_REQUEST:
+                raise
+        return None
+
     def close(self, code: int) -> None:
         self._supervisor.defer_signals()
         if self._meeting is not None:
@@ -368,6 +402,12 @@ class _Attempt:
 
             with suppress(CommandError):
                 stop_agent(self._directory)
+
+
+def _restore_options(options: Options) -> list[str]:
+    """Return the options with which `spore restore` finds this run, also in a shell without $SPORE_DIR."""
+    words = [] if options.to is None else ["--to", options.to]
+    return words if options.data == Path.home() / ".spore" else [*words, "--dir", str(options.data)]
 
 
 def _inherited() -> dict[str, str]:

@@ -23,7 +23,7 @@ TAKEN_SECONDS = 30.0  # for the command to exit once another writer has the run
 class Lease:
     """The right to write a run. `revive` starts the agent again, and `on_taken` is called if another writer took over.
 
-    Both callbacks run in the thread that renews the lease.
+    `on_news` gets each response of the agent. The callbacks may run in the thread that renews the lease.
     """
 
     def __init__(
@@ -33,7 +33,9 @@ class Lease:
         say: Callable[[str], None],
         revive: Callable[[], None],
         on_taken: Callable[[], None],
+        on_news: Callable[[dict[str, Any]], None] = lambda news: None,
     ) -> None:
+        self._on_news = on_news
         self.token = secrets.token_hex(8)
         self.notice: StopRequest | None = None
         self.taken: StopRequest | None = None
@@ -61,7 +63,7 @@ class Lease:
         """Record how the run ended. If the agent is gone, the run is listed as interrupted and can be run again."""
         self._ended.set()
         with suppress(CommandError, TimeoutError), Client(self._directory, ANSWER_SECONDS) as client:
-            client.ask("run_end", run=self.run, token=self.token, state=state, exit_code=code, last=last)
+            self._on_news(client.ask("run_end", run=self.run, token=self.token, state=state, exit_code=code, last=last))
 
     def _renew(self, stopping: Callable[[], bool]) -> None:
         lost_at = 0.0
@@ -89,6 +91,7 @@ class Lease:
                         self._revive()
 
     def _hear(self, news: dict[str, Any]) -> None:
+        self._on_news(news)
         self.notice = StopRequest(news["deadline"], news["notice"]) if news["deadline"] else None
         if news["taken_by"]:
             self.lose(news["taken_by"])

@@ -1,0 +1,106 @@
+"""Holds and releases the snapshots of runs and watched directories, and takes a run back to one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from node.agent.agent import Agent
+from node.api.lookup import ask_core
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
+from protocol.composites import Position, is_index, position_of
+from protocol.errors import Code
+from protocol.events import Declare
+from protocol.holds import LABEL, Hold
+from protocol.streams import holding
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
+from protocol.values import Record
+
+CONFIRM_SECONDS = 5.0  # to compare manifests after a hold, which reveals a retirement that was on its way
+USER_HOLDS_MAX = 100  # per name; each pruning reads them all
+
+
+@dataclass(frozen=True)
+class HistoryHandler:
+    """Handles the requests of `spore restore --hold`, `--release` and `--rollback`."""
+
+    agent: Agent
+
+    async def hold(self, name: str, label: str, snapshot: str, user: int) -> JsonObject:
+        """Keep a snapshot, or the current one, until its label is released."""
+        if not LABEL.fullmatch(label):
+            message = f"{label[:80]!r} is not a valid label; use up to 64 letters, digits and _.=+-, as in paper-v1"
+            raise ApiError(message, EXIT_USAGE, code=Code.INVALID_NAME)
+        view, index = self.agent.core.streams, self._find(name, snapshot, user)
+        held = self._held(name)
+        if len(held) >= USER_HOLDS_MAX:
+            raise ApiError(f"{name} has {USER_HOLDS_MAX} holds; release one first", code=Code.LIMIT_EXCEEDED)
+        for other in held:
+            if (other.label == label) != (other.position == position_of(index.name)):
+                message = f"snapshot {other.position} of {name} is held as {other.label}; release that hold first"
+                raise ApiError(message, code=Code.CONFLICT)
+        hold = holding.user_hold(index, label)
+        await self._post(holding.declared(hold))
+        confirmed = await self.agent.runs.caught_up(CONFIRM_SECONDS)
+        if view.whole(index) is None:
+            await self._post(holding.released(hold))
+            raise ApiError(f"this snapshot of {short_name(name)} has just been retired", code=Code.SUPERSEDED)
+        return {"name": short_name(name), "snapshot": snapshot_id(index), "label": label, "confirmed": confirmed}
+
+    async def release(self, name: str, label: str, user: int) -> JsonObject:
+        """End the holds with a label. The retention policy then applies to their snapshots again."""
+        view, held = self.agent.core.streams, [hold for hold in self._held(name) if hold.label == label]
+        if not held:
+            message = f"{short_name(name)} has no hold {label[:80]!r}; `spore restore {name} --list` shows the holds"
+            raise ApiError(message, code=Code.NOT_FOUND)
+        for hold in held:
+            if (index := view.at(hold.stream, hold.position)) is not None:
+                _require_access(index, name, user)
+            await self._post(holding.released(hold))
+        return {"name": short_name(name), "snapshot": str(held[0].position), "label": label}
+
+    async def rollback(self, name: str, snapshot: str, user: int) -> JsonObject:
+        """Make a snapshot of a run the current one. The next attempt continues it."""
+        run, index = short_name(name), self._find(name, snapshot, user)
+        if self.agent.runs.lease(run) is None:
+            message = f"{run} is not a run; restore this snapshot into the watched directory with --snapshot instead"
+            raise ApiError(message, EXIT_USAGE, code=Code.INVALID_REQUEST)
+        if not self.agent.core.streams.is_available(index):
+            message = f"no reachable node has all parts of this snapshot of {run}; start the nodes that hold it"
+            raise ApiError(message, code=Code.UNAVAILABLE)
+        await self.agent.runs.roll_back(run, index)
+        summary = Summary.of(index)
+        step = summary.step if summary.step >= 0 else None
+        return {"name": run, "snapshot": snapshot_id(index), "checkpoint": summary.checkpoint, "step": step}
+
+    async def _post(self, event: Declare) -> None:
+        await ask_core(self.agent, lambda number: replace(event, request=number))
+
+    def _held(self, name: str) -> list[Hold]:
+        holds = self.agent.core.streams.retirements.holds_below(stream_of(name))
+        return [hold for hold in holds if hold.label and not hold.released]
+
+    def _find(self, name: str, snapshot: str, user: int) -> Record:
+        """Return the snapshot with an id, or without one, the snapshot that a restore would use."""
+        view = self.agent.core.streams
+        known = snapshots_of(view, name)
+        if not known:
+            message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
+            raise ApiError(message, code=Code.NOT_FOUND)
+        if snapshot:
+            position = Position.parse(snapshot)
+            index = view.at(stream_of(name), position) if position else None
+        else:
+            index = next(filter(view.is_available, known), None)
+        if index is None or not is_index(index.name) or view.whole(index) is None:
+            message = f"{short_name(name)} has no such snapshot; `spore restore {short_name(name)} --list` shows all"
+            raise ApiError(message, code=Code.NOT_FOUND)
+        _require_access(index, name, user)
+        return index
+
+
+def _require_access(index: Record, name: str, user: int) -> None:
+    if not Summary.of(index).allows(user):
+        message = f"{short_name(name)} has private files of another user; their owner or root may change its history"
+        raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)

@@ -1,0 +1,59 @@
+"""Describes the protections of a run, which `spore run` prints, and why each of its snapshots is kept."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypedDict
+
+from node.ipc.interface import JsonObject
+from protocol.holds import explanation
+from protocol.names import called
+from protocol.shares.records import is_shared
+from protocol.steps import step_of
+from protocol.streams.keeping import Kept, Rule
+from protocol.streams.summary import Summary, stream_of
+from protocol.streams.view import StreamView
+
+
+class ProtectionRow(TypedDict):
+    snapshot: str
+    checkpoint: str
+    step: int | None
+    cause: str
+    why: str
+    until: float
+
+
+def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
+    """List a run's protected snapshots and saves, oldest first. The other hosts' own snapshots are left out."""
+    stream, rows = stream_of(run), list[ProtectionRow]()
+    for hold in view.retirements.holds_below(stream):
+        is_meant = not hold.label and hold.is_active(view.ctx.now_ms)
+        index = view.at(hold.stream, hold.position) if is_meant else None
+        if index is None or not (hold.stream == stream or is_shared(index)):
+            continue
+        checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
+        rows.append(
+            {
+                "snapshot": str(hold.position),
+                "checkpoint": checkpoint,
+                "step": step_of(checkpoint),
+                "cause": hold.cause,
+                "why": explanation(hold.cause),
+                "until": hold.until_ms / 1000,
+            }
+        )
+    return rows
+
+
+def kept_facts(reasons: Sequence[Kept]) -> JsonObject:
+    """Return the fields of a snapshot's row that say why it is kept, and until when at least."""
+    shown = [kept for kept in reasons if kept.hold is not None or kept is reasons[0]]
+    label = next((kept.hold.label for kept in reasons if kept.hold and kept.rule is Rule.HELD), "")
+    is_open_ended = reasons[0].rule in (Rule.CURRENT, Rule.HELD)
+    return {
+        "rule": str(reasons[0].rule),
+        "kept": "; ".join(dict.fromkeys(kept.reason for kept in shown)),
+        "kept_until": None if is_open_ended or not reasons[0].until_ms else reasons[0].until_ms / 1000,
+        "hold": label,
+    }

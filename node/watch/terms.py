@@ -1,0 +1,14 @@
+"""What `spore run` states about an attempt before it watches the run's directory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.values import Hlc
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptTerms:
+    name: str  # of the watch
+    command: str  # see `protocol.streams.summary.command_of`
+    term: Hlc  # of its lease, or 0 if the node had not caught up with the cluster

@@ -1,0 +1,35 @@
+"""Says why each snapshot of a run or a watched directory is kept, for users."""
+
+from __future__ import annotations
+
+from protocol.streams import order
+from protocol.streams.keeping import Kept, Rule
+from protocol.streams.summary import Summary, stream_of
+from protocol.streams.view import StreamView
+from protocol.streams.watch_retention import WatchPolicy
+from protocol.values import RecordKey
+
+
+def reasons_for(view: StreamView, name: str, keep_last: int = 0) -> dict[RecordKey, list[Kept]]:
+    """Return the rules that keep each snapshot, the strongest first. `keep_last` overrides the stated one."""
+    snapshots = order.snapshots_of(view, name)
+    if not snapshots:
+        return {}
+    current = next(filter(view.whole, snapshots), snapshots[0])
+    history = order.history_of(view, current)
+    policy = WatchPolicy(view, stream_of(name), history, keep_last or Summary.of(current).keep_last)
+    reasons: dict[RecordKey, list[Kept]] = {index.key: [] for index in snapshots}
+    for kept in policy.explain(history):
+        reasons.setdefault(kept.index.key, []).append(kept)
+    durable_at = next((at for at, index in enumerate(history) if view.is_durable(index)), len(history))
+    needed = {index.key for index in (*history[:durable_at], *policy(history[durable_at:]))}
+    continued = {index.key for index in history}
+    for index in (each for each in snapshots if not reasons[each.key]):
+        if index.key in needed:
+            rule = Rule.REPLICATING
+        elif index.key in continued:
+            rule = Rule.SURPLUS
+        else:
+            rule = Rule.OTHER_WRITER
+        reasons[index.key].append(Kept(index, rule))
+    return reasons
