@@ -28,6 +28,7 @@ from protocol.replication.policy import Policy
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.save_order import saves_in
+from protocol.streams.trash import Trash
 from protocol.values import JOB_NODES, Digest, NodeId, Record, State, StoreId, text_in
 
 
@@ -75,6 +76,7 @@ class StreamView:
         self._anti_entropy = anti_entropy
         self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.retirements, self.is_declared = policy.retirements, policy.declarations.is_declared
+        self.trash = Trash(self.ctx)
         # for each epoch that this node writes, the number of the newest index passed to `note_durable`, or -1
         self.newest_durable: dict[str, int] = {}
 
@@ -87,13 +89,17 @@ class StreamView:
         live = (record for record in known if record.state is State.LIVE and is_composite(record.name))
         return [record for record in live if not self.retirements.covers(record)]
 
+    def _indexes(self, prefix: str) -> list[Record]:
+        """Return the indexes below a prefix, without those that `spore rm` has deleted."""
+        return [index for index in self._below(INDEX_KIND, prefix) if not self.trash.hides(index)]
+
     def names(self, prefix: str = "", shared: bool = True) -> list[str]:
         """Return the streams that have a snapshot, optionally only those below a prefix such as a kind."""
-        return sorted({called(r.name) for r in self._below(INDEX_KIND, prefix) if shared or not is_shared(r)})
+        return sorted({called(r.name) for r in self._indexes(prefix) if shared or not is_shared(r)})
 
     def snapshots(self, stream: str) -> list[Record]:
         """Return the indexes of a stream, newest first. Some may lack parts; see `is_available`."""
-        indexes = [record for record in self._below(INDEX_KIND, stream) if called(record.name) == stream]
+        indexes = [record for record in self._indexes(stream) if called(record.name) == stream]
         heads = [save.head for save in saves_in(self.ctx, indexes) if save.head is not None]
         others = [record for record in indexes if not is_shared(record)]
         return sorted([*heads, *others], key=lambda r: r.order, reverse=True) if others else heads
@@ -106,6 +112,9 @@ class StreamView:
 
     def saves_below(self, prefix: str) -> list[Save]:
         """Return the saves of a name and of the names below it, newest first."""
+        return [save for save in self._all_saves(prefix) if not any(map(self.trash.hides, save.indexes.values()))]
+
+    def _all_saves(self, prefix: str) -> list[Save]:
         indexes, parts = self._below(INDEX_KIND, prefix), self._below(PART_KIND, prefix)
         if len(parts) >= EPOCH_RECORDS_MAX // 2:  # the lookup may have been cut off, which would hide whole saves
             epochs = dict.fromkeys(f"{called(index.name)}/{position_of(index.name).epoch}" for index in indexes)
@@ -116,7 +125,7 @@ class StreamView:
         return [save for save in self.saves_below(stream) if save.name == stream]
 
     def save(self, stream: str, epoch: str) -> Save | None:
-        return next((save for save in self.saves_below(f"{stream}/{epoch}") if save.name == stream), None)
+        return next((save for save in self._all_saves(f"{stream}/{epoch}") if save.name == stream), None)
 
     def save_of(self, record: Record) -> Save | None:
         """Return the save that a record belongs to, unless it is retired or the record is not part of a share."""
