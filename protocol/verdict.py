@@ -133,14 +133,14 @@ def decide(evidence: Evidence) -> Verdict:
     return Verdict(not reasons, tuple(obstacles), unprotected, ephemeral_only, reasons[0] if reasons else NO_REASON)
 
 
-def evidence_of_run(pending: Mapping[str, Reason], snapshot_trouble: Reason, has_failed: bool) -> Evidence:
+def evidence_of_run(pending: Mapping[str, Reason], snapshot_trouble: Reason, torn: Collection[str]) -> Evidence:
     """Return the evidence about a run's directory after its command has ended.
 
-    `pending` has the paths that the last snapshot lacks, and `snapshot_trouble` is "" if that snapshot is durable. A
-    command that failed or was killed may leave a torn checkpoint, which no process will complete.
+    `pending` has the paths that the last snapshot lacks, and `snapshot_trouble` is "" if that snapshot is durable.
+    `torn` has those whose program failed or was killed: if they are incomplete, no process will complete them.
     """
-    excused = (Code.CHECKPOINT_INCOMPLETE,) if has_failed else ()
-    lacking = {path: why for path, why in pending.items() if why.code not in excused}
+    excused = {path for path in torn if pending[path].code is Code.CHECKPOINT_INCOMPLETE}
+    lacking = {path: why for path, why in pending.items() if path not in excused}
     if snapshot_trouble:
         lacking.setdefault("", snapshot_trouble)
     return Evidence(CopyReport(complete=True), FileReport(complete=True, pending=lacking), store_trouble=NO_REASON)

@@ -261,9 +261,8 @@ class RunLeases:
         ctx = self._context.core.ctx
         known = leases.current_lease(ctx, run) or Lease("", "")
         writer, note = self._notes.get(run) or (known.token, known.note)
-        lease = Lease(
-            state, token, code if code >= 0 else None, note if writer == token else "", result or known.result
-        )
+        exit_code = code if code >= 0 else None
+        lease = Lease(state, token, exit_code, note if writer == token else "", result or known.result)
         return (await self._declare(leases.written(ctx, run, lease, starts_term))).hlc
 
     async def _declare(self, event: Declare) -> Record:

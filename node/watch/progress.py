@@ -42,7 +42,8 @@ class Progress:
 
     def expect_read(self, root: str, newest: str) -> None:
         """Begin to watch whether the command reads the `newest` checkpoint, or one that may have been saved with it."""
-        listing, files = self._listing, {}
+        listing = self._listing
+        files: dict[str, str] = {}
         for path in regressions.saved_with(newest, listing.index.checkpoints):
             inside = (entry.path for entry in listing.below(path) if entry.type == "f" and not is_log(entry.path))
             names = islice(inside, FILES_MAX) if path in listing.folders else [path]

@@ -32,6 +32,7 @@ from protocol.chunks import digest_of
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.holds import Cause
+from protocol.steps import newest_of
 from protocol.streams.order import snapshots_of
 from protocol.streams.regressions import cause_between
 from protocol.streams.summary import Summary, owners_text, shortened, snapshot_id, stream_of
@@ -228,6 +229,8 @@ class Watch:
         settle_seconds = 0.0 if any(request.ended for request in requests) else routing.settle_seconds
         stop = lambda: self._stopping  # noqa: E731
         settings = Settings(settle_seconds, routing.snapshot_seconds_min, routing.copy_max_bytes, bool(requests), stop)
+        if self.registration.is_attempt and not any(request.ended for request in requests):
+            settings = replace(settings, is_supervised=True)
         if any(request.succeeded for request in requests):
             settings = replace(settings, incomplete_seconds=0.0)
         try:
@@ -271,8 +274,7 @@ class Watch:
             self._progress.expect_read(self.registration.path, newest)
 
     def _newest_checkpoint(self) -> str | None:
-        index = self._snapshotter.listing.index
-        return max(index.checkpoints, key=lambda path: _recency(path, index.checkpoints[path]), default=None)
+        return newest_of(self._snapshotter.listing.index.checkpoints)
 
     def _schedule(self, update: Update, was_full: bool, interval_seconds: float) -> None:
         now, snapshotter, path = time.monotonic(), self._snapshotter, self.registration.path
@@ -430,11 +432,6 @@ class Watch:
 def _highest_numbers(snapshots: Sequence[Record]) -> Summary:
     summaries = [Summary(), *map(Summary.of, snapshots)]
     return Summary(save=max(each.save for each in summaries), change=max(each.change for each in summaries))
-
-
-def _recency(path: str, saved_ns: int) -> tuple[bool, int]:
-    """Rank checkpoints by time. A bare weights file, such as a final `model.safetensors`, cannot resume a run."""
-    return not path.endswith(".safetensors"), saved_ns
 
 
 def _still_pending(pending: dict[str, Reason], earlier: dict[str, Reason]) -> dict[str, Reason]:

@@ -127,9 +127,8 @@ class WatchHandler:
         reasons = reasons_for(view, name, watch.registration.keep_last if watch else 0)
         rows = []
         for index in known:
-            rows.append(
-                self._described(index) | {"available": view.is_available(index)} | kept_facts(reasons[index.key])
-            )
+            row = self._described(index) | {"available": view.is_available(index)}
+            rows.append(row | kept_facts(reasons[index.key]))
             await asyncio.sleep(0)
         return rows
 

@@ -29,9 +29,7 @@ NAMED_MAX = 3
 @click.option("--snapshot", metavar="ID", default="", help="Restore or hold this snapshot; --list shows the ids.")
 @click.option("--keep-extra", is_flag=True, help="Leave local files that the snapshot does not have.")
 @click.option("--list", "listing", is_flag=True, help="List the snapshots instead, and why each is kept.")
-@click.option(
-    "--rollback", metavar="ID", help="Make a run continue from this snapshot, and restore it if PATH is given."
-)
+@click.option("--rollback", metavar="ID", help="Make a run continue from this snapshot; with PATH, restore it too.")
 @click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
 @click.option("--release", metavar="LABEL", help="End a hold.")
 def restore(
@@ -89,9 +87,7 @@ def _check_options(
     if path is not None and (hold is not None or release is not None):
         raise CommandError("--hold and --release restore nothing; leave PATH out", EXIT_USAGE)
     if choice != Choice() and (rollback is not None or release is not None):
-        raise CommandError(
-            "--rollback and --release name their snapshot; leave --at, --from and --snapshot out", EXIT_USAGE
-        )
+        raise CommandError("--rollback and --release take no --at, --from or --snapshot", EXIT_USAGE)
     if choice.snapshot and choice != Choice(snapshot=choice.snapshot):
         raise CommandError("--snapshot names one snapshot; leave --at and --from out", EXIT_USAGE)
 

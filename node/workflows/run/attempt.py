@@ -21,6 +21,8 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import plain
 from node.watch.attempts import recording
+from node.watch.checkpoints import newest_checkpoint
+from node.watch.unclosed import UnclosedFiles
 from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
 from node.workflows.run import EXIT_PREEMPTED, EXIT_UNSAFE
@@ -30,7 +32,7 @@ from node.workflows.run.launcher import ALONE, Launch
 from node.workflows.run.lease import ANSWER_SECONDS, Lease
 from node.workflows.run.meeting import Meeting, RegroupError, StopRequestedError
 from node.workflows.run.nodes import TOKEN_VARIABLE, join_if_needed
-from node.workflows.run.resume import Resumption, newest_checkpoint
+from node.workflows.run.resume import Resumption
 from node.workflows.run.supervisor import Ending, StoppedEarly, StopRequest, Supervisor
 from node.workflows.run.wrappers import Others, address_of, follow
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
@@ -101,7 +103,7 @@ def run_command(options: Options) -> int:
 class _Attempt:
     def __init__(self, options: Options) -> None:
         self._options, self._name, self._folder = options, options.name, options.folder
-        self._supervisor = Supervisor(options.notice_signal, say)
+        self._supervisor = Supervisor(options.notice_signal, say, options.folder)
         self._directory, self._watch_name = options.data, options.name
         self._bucket: BucketLease | None = None
         self._leases: list[Lease] = []  # this host's seat if there are several hosts, and the run's on the first host
@@ -343,7 +345,7 @@ class _Attempt:
             taken = self._ask(
                 "snapshot", name=self._watch_name, timeout_seconds=seconds, ended=True, succeeded=succeeded
             )
-            why = _unsafe(taken, ending)
+            why = _unsafe(taken, ending, UnclosedFiles.read(str(self._folder)))
             if not why:
                 for torn in taken["pending"]:
                     say(f"{torn['path']} was not completed, and is left out")
@@ -414,14 +416,15 @@ def _inherited() -> dict[str, str]:
     return {key: value for key, value in os.environ.items() if key not in (TOKEN_VARIABLE, RESUME_VARIABLE)}
 
 
-def _unsafe(taken: dict[str, Any], ending: Ending) -> Reason:
+def _unsafe(taken: dict[str, Any], ending: Ending, unclosed: UnclosedFiles) -> Reason:
     """Return why the last snapshot does not make the run safe, or "" if it does."""
     pending = {row["path"]: Reason(row_code(row, Code.IN_PROGRESS), row["why"]) for row in taken["pending"]}
     trouble = NO_REASON
     if not taken["durable"]:
         why = taken["why"] or "its last snapshot has too few copies"
         trouble = Reason(row_code(taken, Code.UNDER_REPLICATED), why)
-    return decide(evidence_of_run(pending, trouble, has_failed=bool(ending.code))).why
+    torn = [path for path in pending if ending.code or unclosed.within(path)]
+    return decide(evidence_of_run(pending, trouble, torn)).why
 
 
 @contextmanager

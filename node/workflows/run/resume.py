@@ -12,7 +12,7 @@ from typing import Any
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.watch.attempts import later_checkpoint
-from node.watch.checkpoints import Found, checkpoints_in
+from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore import restore, set_aside_torn
 from protocol.errors import Code
 from storage.snapshots.entries import PUBLISHING
@@ -131,16 +131,6 @@ class Resumption:
     def tell_set_aside(self, paths: list[str]) -> None:
         if paths:
             self.say(f"moved to {self.folder / '.spore-aside'}: {_listed(paths)}")
-
-
-def newest_checkpoint(folder: Path) -> Found | None:
-    """Return the newest whole checkpoint. A best or an exported model counts only if there is nothing else."""
-
-    def rank(found: Found) -> tuple[bool, bool]:
-        name = found.path.rpartition("/")[2]
-        return not BEST.search(name), found.step is not None or bool(LATEST.search(name))
-
-    return max((found for found in reversed(checkpoints_in(folder)) if found.whole), key=rank, default=None)
 
 
 def _listed(names: list[str], most: int = 5) -> str:

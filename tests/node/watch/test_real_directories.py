@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from node.watch import content
-from node.watch.checkpoints import checkpoints_in
+from node.watch.checkpoints import checkpoints_in, newest_checkpoint
 from node.workflows.restore import set_aside_torn
-from node.workflows.run.resume import Resumption, newest_checkpoint
+from node.workflows.run.resume import Resumption
 from protocol.errors import Code
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.snapshots import Watched
