@@ -109,6 +109,10 @@ class VersionRow(Version, SaveFacts):
     copies: int
 
 
+class KeptRow(VersionRow):
+    protected_until: NotRequired[float]  # in Unix seconds, for the version before a loss of half of the data
+
+
 class ListRow(VersionRow):
     kind: str
     state: str

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from node.directories import marks
 from node.runtime.context import AgentContext
+from node.streams.history import log_retired
 from node.streams.writer import StreamWriter, ask_all
 from protocol.composites import AFTER, NEEDS, position_of
 from protocol.effects import Report
@@ -19,7 +20,7 @@ from protocol.names import called, folder_name
 from protocol.replication.conflicts import are_kept, describe_conflict_copy
 from protocol.replication.removals import standing
 from protocol.streams.directory_conflicts import copies_of, copy_names, is_copy_for, writer_of
-from protocol.streams.directory_retention import superseded_copies
+from protocol.streams.directory_retention import SUPERSEDED_COPY, superseded_copies
 from protocol.streams.pruning import delete_snapshot
 from protocol.streams.writer import MODE
 from protocol.values import CONFLICT_OF, STAND_IN, Record
@@ -80,4 +81,7 @@ class ConflictCopies:
         for copy in superseded_copies(view, copies):
             name, (epoch, number) = called(copy.name), position_of(copy.name)
             if (known := view.epochs(name).get(epoch)) is not None and known.indexes:
-                await ask_all(self._context, delete_snapshot(name, known, number))
+                events = delete_snapshot(name, known, number)
+                await ask_all(self._context, events)
+                if events:
+                    log_retired(self._context, name, SUPERSEDED_COPY, copy)

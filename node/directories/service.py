@@ -8,16 +8,18 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
-from node.directories import marks
+from node.directories import marks, protected_copies
 from node.directories.conflicts import ConflictCopies
 from node.directories.replicas import DirectoryReplicas
 from node.runtime.context import AgentContext
+from node.streams import history
 from node.streams.registry import Streams
-from node.streams.writer import StreamWriter
+from node.streams.writer import StreamWriter, ask_all
 from protocol.composites import Meta
 from protocol.errors import SporeError
 from protocol.names import folder_name
@@ -25,7 +27,8 @@ from protocol.replication.lineage import LINEAGE, lineage_of
 from protocol.replication.removals import standing
 from protocol.scope import is_guest
 from protocol.streams.directory_conflicts import are_of_one_writer, is_foreign, was_copy_deleted
-from protocol.streams.directory_retention import DirectoryPolicy
+from protocol.streams.directory_retention import BEYOND_VERSIONS, REPLACED_BY_ARCHIVES, DirectoryPolicy
+from protocol.streams.pruning import delete_stream
 from protocol.streams.writer import MODE
 from protocol.values import MODIFIED, Record
 from storage.blobstore.access import umask_meta_above
@@ -76,6 +79,8 @@ class Directories:
         await self._context.in_thread(self.replicas.trees.load)
         self._context.blobstore.revalidator.recognise_derived = self.replicas.trees.recognised
         self.replicas.start("directories")
+        deleting = partial(protected_copies.delete_periodically, self._context)
+        self._context.spawn(self._context.persist(deleting), permanent="periodic: protected_copies")
 
     def _lock(self, name: str) -> asyncio.Lock:
         return self._locks.setdefault(name, asyncio.Lock())
@@ -138,7 +143,7 @@ class Directories:
             session.listing = None
             session.writer.state.abandon()
             with suppress(SporeError):
-                await session.writer.prune(self._kept)
+                await self._prune(session.writer)
             if isinstance(error, NeedsArchive | PermissionError):
                 return None
             raise
@@ -187,7 +192,7 @@ class Directories:
                 parts.confirm()
             if not listing.changed:
                 return None
-            facts = ((marks.BYTES, found.archive_size()), ("files", found.count), (MODIFIED, found.mtime_ns))
+            facts = ((marks.BYTES, found.archive_size()), (marks.FILES, found.count), (MODIFIED, found.mtime_ns))
             umask = umask_meta_above(context.store.root, request.path, found.occupied())
             return context.blobstore.accept_bytes(listing.index.encode(), MODE), (*facts, *umask)
 
@@ -232,12 +237,20 @@ class Directories:
 
     # --- retention ---
 
-    def _kept(self, history: Sequence[Record]) -> list[Record]:
-        return POLICY.kept(self._context.core.streams, history)
+    async def _prune(self, writer: StreamWriter, is_last: bool = False) -> None:
+        """Protect the snapshot before a loss, and retire those that no rule keeps. `is_last` also ends the epoch."""
+        context, name = self._context, writer.stream
+        protected = await history.protect(context, name)
+
+        def policy(snapshots: Sequence[Record]) -> list[Record]:
+            return [*POLICY.kept(context.core.streams, snapshots), *protected]
+
+        with history.noting_retired(context, name, partial(history.log_retired, context, name, BEYOND_VERSIONS)):
+            await (self._streams.close(writer, policy) if is_last else writer.prune(policy))
 
     async def _close(self, name: str) -> None:
         if (session := self._sessions.pop(name, None)) is not None:
-            await self._streams.close(session.writer, self._kept)
+            await self._prune(session.writer, is_last=True)
 
     def _limit_listings(self) -> None:
         """Drop the listings that were used longest ago, until the others fit the limit."""
@@ -260,17 +273,21 @@ class Directories:
             archives = standing(context.core.ctx.versions(folder_name(name)))
             later = [each for each in (*snapshots, *archives) if own and each.order > own[0].order]
             if session and own and not later and context.loop.time() < session.used_at + IDLE_SECONDS:
-                await session.writer.prune(self._kept)
+                await self._prune(session.writer)
                 return
             await self._close(name)
             if later and not any(marks.CONVERTED_MARK in each.meta for each in later):
                 await self._step_back(name, own[0], later)
+            if later:
+                await history.protect(context, name)  # a directory that has lost most of its files becomes an archive
             if POLICY.are_outdated(context.core.streams, snapshots, archives):
-                await self._streams.delete(name)
+                await ask_all(context, delete_stream(context.core.streams, name))
+                for index in snapshots:
+                    history.log_retired(context, name, REPLACED_BY_ARCHIVES, index)
 
     async def _step_back(self, name: str, last: Record, later: list[Record]) -> None:
         """End this node's epochs, so that a writer that continues them may prune them."""
         view = self._context.core.streams
         if not (any(are_of_one_writer(view.ctx, last, each) for each in later) or was_copy_deleted(view, last)):
             await self._conflicts.create(last)
-        await StreamWriter(self._context, name, None).prune(lambda history: history, ended=True)
+        await StreamWriter(self._context, name, None).prune(lambda snapshots: snapshots, ended=True)

@@ -10,6 +10,7 @@ from itertools import groupby
 from pathlib import Path
 
 from node.ingest.pages import BLOCK_PAGES, Pages, Source, split
+from node.ingest.sqlite.snapshot import HEADER_BYTES
 from node.live.compaction import to_rewrite
 from node.live.page_table import Layer, PageTable
 from protocol.composites import Meta
@@ -91,6 +92,7 @@ class Capture:
         self._lost: set[Digest] = set()
         self._last: tuple[int, int] | None = None  # the size and the checksum of the last snapshot
         self.written_bytes = 0
+        self.header = b""  # the beginning of the file; the lap after `resume` reads it
 
     def close(self) -> None:
         self._table.close()
@@ -168,6 +170,8 @@ class Capture:
         row = self._table.row(block)
         before = bytes(row.raw)
         for page, content in pages:
+            if page == 0:
+                self.header = bytes(content[:HEADER_BYTES])
             hashed = page_hash(content)
             if hashed != row.hash_of(page) or row.owners[page % BLOCK_PAGES] in self._rewriting:
                 spool = self._open_spool()

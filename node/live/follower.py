@@ -6,7 +6,7 @@ import asyncio
 import math
 import os
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,6 +24,7 @@ from node.live.lag import Lag
 from node.live.resets import keep_apart
 from node.live.tracker import SHARE_MAX, Surroundings, Tracker
 from node.runtime.context import AgentContext
+from node.streams import history
 from node.streams.registry import Streams
 from node.streams.writer import StreamWriter
 from protocol import events as e
@@ -32,8 +33,10 @@ from protocol.effects import Inline, Report
 from protocol.errors import NO_REASON, Reason, SporeError, code_of
 from protocol.names import called
 from protocol.replication.lineage import NOTE
+from protocol.replication.protected_copies import has_halved, used_bytes
 from protocol.streams import live_retention
-from protocol.streams.writer import KeepPolicy, MissingPartsError
+from protocol.streams.shrinking import data_bytes
+from protocol.streams.writer import MissingPartsError
 from protocol.values import Record, RecordKey, text_in
 from storage.blobstore.ingest import Accepted
 from storage.errors import FileGoneError
@@ -49,6 +52,7 @@ DORMANT_SECONDS = 3600.0  # between its wake-ups after that
 PRUNE_SECONDS = 30.0
 JUDGE_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 AGAIN_SECONDS = 5.0  # after a failure
+POLICY = live_retention.LivePolicy()
 
 T = TypeVar("T")
 
@@ -82,7 +86,8 @@ class Follower:
         self.trouble = NO_REASON
         self.lag = Lag(self._now())
         self.asked_at = self.changed_at = self._now()
-        self.looked_at = self.lapped_at = self._pruned_at = -math.inf
+        self.looked_at = self.lapped_at = self._pruned_at = self._hurried_at = -math.inf
+        self._retired = history.RetiredCounts(self._context, name)
         self.answered, self._wake = asyncio.Event(), asyncio.Event()
         self._due_at = self._lap_due_at = self._retry_at = self._judge_at = 0.0
         self._poll_seconds = BATCH_SECONDS
@@ -291,6 +296,7 @@ class Follower:
             self._caught_up(tracker, began, None)
             return
         meta = (*snapshot.meta, (marks.STORE, self._store), *([marks.LARGE_MARK] if self.is_large else []))
+        before = self.head
         try:
             self.head = await self._commit(snapshot, (*meta, *await self._judged(tracker, began)))
         except MissingPartsError as missing:
@@ -299,6 +305,7 @@ class Follower:
             tracker.capture.lose((*missing.digests, snapshot.index.digest))
             await self._snapshot(tracker, began, asked, again=False)
             return
+        self._prune_soon_after_loss(before, self.head)
         self._compared = self.head if text_in(self.head.meta, NOTE) else self._compared
         self._caught_up(tracker, began, self.head)
 
@@ -340,14 +347,30 @@ class Follower:
 
     # --- maintenance ---
 
-    def _policy(self) -> KeepPolicy:
-        view, now_ms = self._context.core.streams, self._context.now_ms()
+    async def _prune(self, writer: StreamWriter, is_last: bool = False) -> None:
+        """Protect the snapshot before a loss, and retire those that no rule keeps. `is_last` also ends the epoch."""
+        context, view = self._context, self._context.core.streams
+        protected = await history.protect(context, self.name)
         self._apart = [(old, kept) for old, kept in self._apart if live_retention.awaits_copy(view, kept)]
-        epochs, staying = (
-            view.epochs(self.name),
-            [*(old for old, _ in self._apart), *filter(None, [self._last_of_file])],
-        )
-        return lambda snapshots: [*live_retention.LivePolicy().kept(snapshots, epochs, now_ms), *staying]
+        staying = [*protected, *(old for old, _ in self._apart), *filter(None, [self._last_of_file])]
+        epochs, now_ms = view.epochs(self.name), context.now_ms()
+        wanted = {index.key for index in POLICY.by_age(view.snapshots(self.name), now_ms)}
+
+        def policy(snapshots: Sequence[Record]) -> list[Record]:
+            return [*POLICY.kept(snapshots, epochs, now_ms), *staying]
+
+        def count(index: Record) -> None:
+            self._retired.add(live_retention.TOO_LARGE if index.key in wanted else live_retention.THINNED)
+
+        with history.noting_retired(context, self.name, count):
+            await (self._shared.streams.close(writer, policy) if is_last else writer.prune(policy))
+        self._retired.log(is_last)
+
+    def _prune_soon_after_loss(self, before: Record | None, after: Record) -> None:
+        """Have a loss of half reported at once, but not more often than pruning runs anyway."""
+        has_shrunk = before is not None and has_halved(data_bytes(before), data_bytes(after))
+        if has_shrunk and self._now() - self._hurried_at > PRUNE_SECONDS:
+            self._pruned_at, self._hurried_at = -math.inf, self._now()
 
     async def _maintain(self) -> None:
         """Prune the history, replace lost parts, and delete the whole versions that the stream has replaced."""
@@ -363,7 +386,7 @@ class Follower:
         if now - self.changed_at > ASLEEP_SECONDS and not tracker.capture.has_lost:
             await self._release()
         else:
-            await writer.prune(self._policy())
+            await self._prune(writer)
 
     async def _supersede(self, tracker: Tracker, head: Record) -> None:
         context = self._context
@@ -371,7 +394,7 @@ class Follower:
         if whole is None or whole.key == self.whole_wanted_after:
             return
         continued: bool | None = self.is_log
-        if not self.is_log and text_in(whole.meta, NOTE):
+        if not self.is_log and text_in(whole.meta, NOTE) and not has_halved(used_bytes(whole), data_bytes(head)):
             continued = await self._in(self._shared.quick, tracker.has_rows_of, whole)
         if continued and context.core.ctx.current(self.name) == whole:
             await context.ask(lambda number: e.Remove(number, self.name, superseded=True))
@@ -389,4 +412,4 @@ class Follower:
                 await self._in(self._shared.quick, tracker.close)
         if writer is not None:
             with suppress(SporeError):  # the next writer prunes this epoch
-                await self._shared.streams.close(writer, self._policy())
+                await self._prune(writer, is_last=True)

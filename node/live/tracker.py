@@ -22,7 +22,7 @@ from node.ingest.sqlite.offline_copy import (
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.ingest.sqlite.row_sample import continues
 from node.ingest.sqlite.snapshot import OUTPACED_SECONDS_MAX, SnapshotFacts, SourceBusyError
-from node.ingest.sqlite.source import DatabaseSource
+from node.ingest.sqlite.source import DatabaseSource, used_meta
 from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS
 from node.live import marks
 from node.live.capture import Capture, Snapshot
@@ -159,7 +159,8 @@ class Tracker:
             (marks.MODE, status.st_mode & 0o777),
             (MODIFIED, max(0, status.st_mtime_ns, written_ns)),
         )
-        return (*described, *umask_meta(self._root, self._path))
+        used = used_meta(self.capture.header, self.saved_bytes) if isinstance(self.source, DatabaseSource) else ()
+        return (*described, *used, *umask_meta(self._root, self._path))
 
     # --- recreated databases ---
 

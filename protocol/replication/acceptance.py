@@ -25,6 +25,7 @@ from protocol.names import (
     publication_path,
     publishable,
 )
+from protocol.replication import protected_copies
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.lineage import Lineages, lineage_fields
 from protocol.replication.pending import ReplicationBacklog, Wait
@@ -267,6 +268,8 @@ class Acceptance:
             return []
         ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
         restarted = [set_apart(version, label) for version, label in put.apart]
+        kept = [copy.digest for copy in restarted]
+        restarted += [c for c in protected_copies.copies_for(self.ctx, record, versions) if c.digest not in kept]
         return lacking(self.ctx, ranked) + [version for version in restarted if not self.ctx.knows_record(version)]
 
     def _hold_again(self, put: Put, record: Record) -> None:
@@ -307,6 +310,14 @@ class Acceptance:
         self.tell(rows)
         self.enqueue(record, not isinstance(put.source, Referenced))
         self._answer(put, record)
+        for copy in filter(protected_copies.until_ms, rows.records):
+            self._on_protected(copy)
+
+    def _on_protected(self, copy: Record) -> None:
+        """Log a new protected copy, and delete those that it displaces. A guest's copies stay until their end."""
+        self.ctx.report("warning", "snapshot_protected", protected_copies.describe(copy))
+        for displaced in protected_copies.surplus(self.ctx, copy.conflict_of) if self.ctx.scope is None else ():
+            self.delete(0, displaced)
 
     def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None, copied: bool) -> None:
         if copied and self.backlog.enough(record, 0, 0):

@@ -10,8 +10,14 @@ from protocol.clock import age_ms
 from protocol.names import called
 from protocol.streams import marks
 from protocol.streams.directory_conflicts import copied_at, copied_from, is_foreign, lacks_copy, writer_of
+from protocol.streams.shrinking import has_protection
 from protocol.streams.view import StreamView
 from protocol.values import Record, text_in
+
+# The rules that retire a snapshot.
+BEYOND_VERSIONS = "it is beyond the kind's `versions`"
+REPLACED_BY_ARCHIVES = "archives have replaced it"
+SUPERSEDED_COPY = "a later conflict copy of the same writer is durable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +60,7 @@ class DirectoryPolicy:
             is_conversion = marks.CONVERTED_MARK in archive.meta and len(snapshots) == 1
             is_due = is_conversion or not self._is_recent(view, archive)
             successors += is_later and is_due and view.backlog.enough(archive, 0, 0)
-        return successors >= kind.versions
+        return successors >= kind.versions and not has_protection(view, called(snapshots[0].name))
 
     def _is_recent(self, view: StreamView, record: Record) -> bool:
         return age_ms(record.hlc, view.ctx.now_ms) < self.replaced_ms

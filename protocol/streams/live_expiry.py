@@ -13,6 +13,7 @@ from protocol.names import called
 from protocol.scope import is_guest
 from protocol.streams.marks import is_paged
 from protocol.streams.pruning import GRACE_MS
+from protocol.streams.shrinking import has_protection
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 
@@ -53,7 +54,7 @@ def _passed_deadline_ms(view: StreamView, newest: Record) -> int | None:
         return None
     if not (view.members.policies_agree() and view.is_up_to_date() and all(map(is_paged, view.snapshots(stream)))):
         return None
-    if any(map(view.backlog.is_unsent, view.whole(newest) or [newest])):
+    if any(map(view.backlog.is_unsent, view.whole(newest) or [newest])) or has_protection(view, stream):
         return None
     records = [record for epoch in view.epochs(stream).values() for record in epoch.records.values()]
     deadline_ms = max(written_ms(record.hlc) for record in (newest, *records)) + limit_ms

@@ -14,6 +14,7 @@ from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record, State, text_in
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
+THINNED, TOO_LARGE = "by age", "by the limit on space"  # the rules that retire a snapshot
 SUCCESSORS_TRIED = 4  # the newest snapshots may still be on their way
 
 
@@ -28,13 +29,16 @@ class LivePolicy:
 
     def kept(self, snapshots: Sequence[Record], epochs: Mapping[str, Epoch], now_ms: int) -> list[Record]:
         """Return the snapshots to keep."""
+        affordable = within_space([*snapshots[:1], *self.by_age(snapshots, now_ms)], epochs, self.spare_bytes)
+        return [*affordable, *last_compared(snapshots)]
+
+    def by_age(self, snapshots: Sequence[Record], now_ms: int) -> list[Record]:
+        """Return the snapshots that would stay if space were free."""
         chosen = {index.key: index for index in younger_than(snapshots, self.all_ms, now_ms)}
         for limit_ms, period_ms in self.periods:
             candidates = younger_than(snapshots, limit_ms, now_ms)
             chosen |= {index.key: index for index in one_per_period(candidates, period_ms)}
-        ordered = sorted(chosen.values(), key=lambda index: index.order, reverse=True)
-        affordable = within_space([*snapshots[:1], *ordered], epochs, self.spare_bytes)
-        return [*affordable, *last_compared(snapshots)]
+        return sorted(chosen.values(), key=lambda index: index.order, reverse=True)
 
 
 def younger_than(snapshots: Sequence[Record], limit_ms: int, now_ms: int) -> list[Record]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from typing import cast
 
 from node.agent.agent import Agent
 from node.api import responses as r
@@ -30,6 +31,7 @@ from protocol.composites import artifact_name
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import FOLDER_KIND, INDEX_KIND, PART_KIND, called, folder_name, is_composite, is_folder
 from protocol.streams.durability import is_durable
+from protocol.streams.shrinking import protection_ends
 from protocol.values import Holding, Record, stores_of
 from storage.manifest.queries import Listed, Queries, check_glob
 
@@ -60,12 +62,16 @@ class ListingHandler:
         record = newest_of(self.agent, await newest_matching(self.agent, glob))
         return self._row(Listed(record, copies_of(self.agent, record)))
 
-    async def versions(self, name: str) -> list[r.VersionRow]:
-        rows: list[r.VersionRow] = []
+    async def versions(self, name: str) -> list[r.KeptRow]:
+        rows: list[r.KeptRow] = []
         kept = await kept_versions(self.agent, name)
-        omitted = set([record.key for record in kept if is_composite(record.name)][SNAPSHOTS_MAX:])
+        ends = protection_ends(self.agent.core.streams, called(name), kept)
+        omitted = set([record.key for record in kept if is_composite(record.name)][SNAPSHOTS_MAX:]) - ends.keys()
         for record in (each for each in kept if each.key not in omitted):
-            rows.append(self._version_row(record))
+            row = cast(r.KeptRow, self._version_row(record))
+            if record.key in ends:
+                row["protected_until"] = ends[record.key] / 1000
+            rows.append(row)
             if is_composite(record.name):
                 await asyncio.sleep(0)  # a snapshot may have thousands of parts
         return rows

@@ -28,3 +28,6 @@ def versions(name: str, directory: Path, as_json: bool) -> None:
     print_table(
         ["version", "modified", "size", "copies", "origin", "name"], cells, right=["size", "copies"], spare=["origin"]
     )
+    for row in (each for each in rows if "protected_until" in each):
+        until = moment(row["protected_until"])
+        click.echo(f"{short(row['digest'])} is protected until {until}, because half of the data disappeared after it")

@@ -27,12 +27,14 @@ from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector
 from node.ingest.sqlite.snapshot import (
     BUSY_SECONDS,
+    HEADER_BYTES,
     OUTPACED_SECONDS_MAX,
     OutpacedError,
     SnapshotError,
     SnapshotFacts,
     SourceBusyError,
 )
+from node.ingest.sqlite.source import used_meta
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.effects import Report
@@ -396,10 +398,12 @@ class SnapshotScheduler:
             facts = copy_quiet(source, aside, temp_file, stop=self._stopping)
         copied_seconds = time.monotonic()
         reset = self.judge(database.path, temp_file, versions)
+        with temp_file.open("rb") as copy:
+            used = used_meta(copy.read(HEADER_BYTES), os.fstat(copy.fileno()).st_size)
         accepted = blobstore.accept_temp_file(temp_file, mode)
         database.facts, database.digest, database.taken_at = facts, accepted.digest, begun_at
         database.cost_seconds = facts.seconds + time.monotonic() - copied_seconds
-        return Ingested(accepted, reset, (MARK, *umask))
+        return Ingested(accepted, reset, (MARK, *used, *umask))
 
     def _stopping(self) -> bool:
         return self._ingestor.stopping

@@ -1,0 +1,129 @@
+"""Keeps the whole version that preceded the loss of half of a directory artifact or a database.
+
+The writer records that version again as `NAME~shrank/DIGEST~TIME`, in the same commit as the smaller one. That is a
+conflict copy, so older releases keep it too. Streams use holds instead (see `protocol.streams.shrinking`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from protocol.clock import written_ms
+from protocol.composites import EPOCH_RECORDS_MAX
+from protocol.context import Context
+from protocol.names import INDEX_KIND, NAME_BYTES_MAX, called, is_folder, name_apart
+from protocol.replication.conflicts import are_kept, continues, set_apart
+from protocol.replication.removals import standing
+from protocol.replication.series import series_of
+from protocol.values import ROTATED_MARK, SNAPSHOT_MARK, Record, State, number_in
+
+LABEL = "shrank"
+UNTIL = "protected_until"  # a meta field of a copy, in Unix milliseconds
+USED = "used"  # a meta field of a database's version or snapshot: its bytes, without the free pages
+PROTECTED_MS = 7 * 24 * 3600 * 1000  # as for a run
+COPIES_MAX = 4  # per name, as for a run
+FULL_SHARE = 0.98  # a later version with this much of the largest one's data is the better one to keep
+
+Measure = Callable[[Record], int | None]  # None: the record does not say
+
+
+def used_bytes(version: Record) -> int:
+    return number_in(version.meta, USED) or version.size
+
+
+def has_halved(before: int, after: int) -> bool:
+    return before > 0 and 2 * after <= before
+
+
+def halvings(history: Sequence[Record], measure: Measure) -> list[tuple[Record, Record]]:
+    """Return the states before and after each loss of half. `history` is newest first.
+
+    A deletion that spans many versions is measured from the last one that was about as full as any.
+    """
+    measured = [(record, amount) for record in reversed(history) if (amount := measure(record)) is not None]
+    if not measured:
+        return []
+    found = []
+    full, most = measured[0]
+    for (previous, previous_amount), (record, amount) in pairwise(measured):
+        if has_halved(most, amount):
+            found.append((full, record))
+            if previous != full and has_halved(previous_amount, amount):
+                found.append((previous, record))
+            most = amount
+        most = max(most, amount)
+        if amount >= FULL_SHARE * most:
+            full = record
+    return found
+
+
+def until_ms(copy: Record) -> int:
+    """Return when a protected copy is deleted, or 0 for any other record."""
+    return (number_in(copy.meta, UNTIL) or 0) if copy.conflict_of and copy.state is State.LIVE else 0
+
+
+def has_ended(copy: Record, now_ms: int) -> bool:
+    return 0 < until_ms(copy) <= now_ms
+
+
+def copies_for(ctx: Context, record: Record, versions: Sequence[Record]) -> list[Record]:
+    """Return the protected copies that a new version calls for. `versions` are the earlier ones, newest first."""
+    if not _is_covered(ctx, record):
+        return []
+    earlier = [version for version in standing(versions) if continues(ctx, record, version)]
+    losses = halvings([record, *earlier], used_bytes)
+    copies = [_copy(ctx, before) for before, after in losses if after == record and not _is_in_stream(ctx, before)]
+    return [copy for copy in copies if _has_a_place(ctx, copy)]
+
+
+def _copy(ctx: Context, version: Record) -> Record:
+    """Return a version's copy. The "~" in the last part of its name keeps it out of any series of checkpoints."""
+    copy = set_apart(replace(version, meta=(*version.meta, (UNTIL, ctx.now_ms + PROTECTED_MS))), LABEL)
+    return replace(copy, name=f"{copy.name}/{version.digest.hex()[:12]}~{written_ms(version.hlc) // 1000}")
+
+
+def _has_a_place(ctx: Context, copy: Record) -> bool:
+    """Whether a copy is new, and among the `COPIES_MAX` largest of its name."""
+    if len(copy.name.encode()) > NAME_BYTES_MAX:
+        return False
+    others = copies_of(ctx, copy.conflict_of)
+    if ctx.current(copy.name) is not None or any(other.digest == copy.digest for other in others):
+        return False
+    return sum(used_bytes(other) >= used_bytes(copy) for other in others) < COPIES_MAX
+
+
+def _is_covered(ctx: Context, record: Record) -> bool:
+    """Whether a version is a directory or a database. The earlier checkpoints of a series are its history."""
+    kind = ctx.kind(record.name)
+    if kind is None or record.conflict_of or not are_kept(ctx, record.name):
+        return False
+    if not is_folder(record.name):
+        return SNAPSHOT_MARK in record.meta
+    return ROTATED_MARK not in record.meta and not (kind.newest_kept and series_of(record.name))
+
+
+def _is_in_stream(ctx: Context, version: Record) -> bool:
+    """Whether a database's stream has a snapshot with as much data, which its writer protects."""
+    indexes = () if is_folder(version.name) else ctx.catalog.below(f"{INDEX_KIND}/{version.name}", EPOCH_RECORDS_MAX)
+    own = (index for index in indexes if called(index.name) == version.name and index.origin == ctx.node)
+    return any((number_in(index.meta, USED) or 0) >= FULL_SHARE * used_bytes(version) for index in own)
+
+
+def copies_of(ctx: Context, name: str) -> list[Record]:
+    """Return the protected copies of a name, the largest first."""
+    names = dict.fromkeys(each.name for each in ctx.catalog.below(name_apart(name, LABEL), EPOCH_RECORDS_MAX))
+    copies = [copy for copy in map(ctx.current, names) if copy is not None and until_ms(copy)]
+    return sorted(copies, key=lambda copy: (-used_bytes(copy), copy.order))
+
+
+def surplus(ctx: Context, name: str) -> list[Record]:
+    """Return the protected copies of a name that exceed the limit."""
+    return copies_of(ctx, name)[COPIES_MAX:]
+
+
+def describe(copy: Record) -> str:
+    name = called(copy.conflict_of)
+    command = f"spore get {name} --version {copy.digest.hex()[:12]}"
+    return f"{name} has lost half of its data; the version before is kept for seven days, and `{command}` fetches it"

@@ -1,0 +1,90 @@
+"""Protects the snapshot that preceded the loss of half of a live database or a directory artifact."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from protocol.clock import stamp_ms
+from protocol.composites import position_of
+from protocol.holds import Cause
+from protocol.names import called, folder_name, is_composite
+from protocol.replication.protected_copies import USED, halvings, until_ms
+from protocol.replication.removals import standing
+from protocol.streams import holding, keeping, marks
+from protocol.streams.keeping import Point, Protected
+from protocol.streams.view import StreamView
+from protocol.values import Record, RecordKey, number_in, text_in
+
+
+def data_bytes(record: Record) -> int:
+    """Return the size of a database without its free pages, or of a directory's archive."""
+    if not is_composite(record.name):
+        return record.size
+    return number_in(record.meta, USED) or marks.size_of(record)
+
+
+def file_count(record: Record) -> int | None:
+    return number_in(record.meta, marks.FILES) if is_composite(record.name) else None
+
+
+def history_of(view: StreamView, stream: str) -> list[Record]:
+    """Return this writer's snapshots of a database, or all snapshots and archives of a directory, newest first."""
+    ctx, snapshots = view.ctx, view.snapshots(stream)
+    directories = [index for index in snapshots if marks.is_directory(index) and not marks.original_of(index)]
+    if directories:
+        archives = standing(ctx.versions(folder_name(stream)))
+        return sorted([*directories, *archives], key=lambda record: record.order, reverse=True)
+    databases = (index for index in snapshots if text_in(index.meta, marks.CONTENT) == marks.DATABASE)
+    return [index for index in databases if ctx.writer(index.origin) == ctx.writer(ctx.node)]
+
+
+def protected_in(view: StreamView, stream: str) -> list[Protected]:
+    """Return the recorded protections that have not ended, and those that later losses call for."""
+    now_ms, history = view.ctx.now_ms, history_of(view, stream)
+    indexes = {position_of(index.name): index for index in history if is_composite(index.name)}
+    recorded = [hold for hold in view.retirements.holds(stream) if not hold.label]
+    holds = {hold.position: hold for hold in recorded}
+    own = [hold for hold in recorded if hold.author == view.ctx.node or hold.position in indexes]
+    # Pruning has since made neighbors of snapshots that were not, so the time before the last decision is closed.
+    decided_ms = max((hold.until_ms - holding.PROTECTED_MS for hold in own), default=0)
+    undecided = [record for record in history if stamp_ms(record.hlc) >= min(decided_ms, now_ms)]
+    for before, after in (*halvings(undecided, data_bytes), *halvings(undecided, file_count)):
+        if is_composite(before.name):
+            hold = holding.protection(before, Cause.SHRANK, stamp_ms(after.hlc))
+            holds.setdefault(hold.position, hold)
+    found = []
+    for position, hold in holds.items():
+        index = indexes.get(position)
+        if index is not None and hold.is_active(now_ms) and view.whole(index) is not None:
+            point = Point(index, index.digest, stamp_ms(index.hlc), (data_bytes(index),))
+            found.append(Protected(point, hold, recorded=hold in recorded, durable=view.was_replicated(index)))
+    return found
+
+
+def kept(view: StreamView, protected: Sequence[Protected]) -> list[keeping.Kept]:
+    """Apply the limit on protected snapshots. Those with the most data stay."""
+    return keeping.choose(protected, (), (), view.ctx.now_ms, view.was_replicated)
+
+
+def has_protection(view: StreamView, stream: str) -> bool:
+    """Whether a rule that deletes a whole stream must wait, because a snapshot is held or is due for protection."""
+    is_held = any(hold.is_active(view.ctx.now_ms) for hold in view.retirements.holds(stream))
+    return is_held or bool(protected_in(view, stream))
+
+
+def protection_ends(view: StreamView, name: str, versions: Sequence[Record]) -> dict[RecordKey, int]:
+    """Return when the protection of each protected snapshot or copy among a name's versions ends."""
+    holds = view.retirements.holds(name)
+    by_position = {hold.position: hold.until_ms for hold in holds if not hold.label and not hold.released}
+    ends = {}
+    for record in versions:
+        end_ms = by_position.get(position_of(record.name), 0) if is_composite(record.name) else until_ms(record)
+        if end_ms > view.ctx.now_ms:
+            ends[record.key] = end_ms
+    return ends
+
+
+def describe(index: Record) -> str:
+    name = called(index.name)
+    command = f"spore get {name} --version {index.digest.hex()[:12]}"
+    return f"{name} has lost half of its data; the snapshot before is kept for seven days, and `{command}` fetches it"
