@@ -70,7 +70,7 @@ class Taken(NamedTuple):
 
 
 class _Content(NamedTuple):
-    """What the format of a closed file says about it."""
+    """The result of checking a closed file's format."""
 
     is_save: bool = False
     is_proven: bool = False
@@ -272,7 +272,7 @@ class Capture:
         if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         # A hard link does not protect a file from a program that rewrites it in place.
-        # Of the libraries that write saves, only safetensors replaces the file instead.
+        # Most libraries rewrite a save in place, whereas safetensors replaces the file.
         is_rewritten = may_be_save(path) and not path.endswith(".safetensors")
         is_likely = old is not None or (is_rewritten and step_of(path) is None)
         in_place = is_likely and self._inodes.get(path, status.st_ino) == status.st_ino

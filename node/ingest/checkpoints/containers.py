@@ -202,7 +202,7 @@ def _check_pickle(fd: int, size: int, at: int = 0) -> State:
         if opcode not in _ARGUMENT_BYTES:
             return State.UNKNOWN if ends_with_stop or not _follows_joblib_array(fd, at) else State.CUT
         at = _after_opcode(fd, opcode, at + 1)
-        if opcode == _FRAME and at <= size and _may_end_pickle(fd, at):
+        if opcode == _FRAME and at <= size and _is_last_frame(fd, at):
             opcode = _STOP
         if opcode == _STOP and at == size:
             return State.WHOLE
@@ -223,7 +223,7 @@ def _after_opcode(fd: int, opcode: bytes, at: int) -> int:
     return at + sum(len(line) + 1 for line in lines)
 
 
-def _may_end_pickle(fd: int, at: int) -> bool:
+def _is_last_frame(fd: int, at: int) -> bool:
     """Whether the frame that ends at `at` has the byte of STOP last, and no other frame follows it."""
     around = os.pread(fd, 10, at - 1)
     is_followed = around[1:2] == _FRAME and not any(around[6:])

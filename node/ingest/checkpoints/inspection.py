@@ -34,7 +34,8 @@ def examine(checkpoint: Checkpoint, framework: Framework | None, required: Conta
     `required` has the paths that must be complete, for a caller that copies the others separately. By default, all but
     the logs must be complete.
     """
-    files, logs = [], []
+    files: list[tuple[str, int]] = []
+    logs: list[tuple[str, int]] = []
     for at, entry in enumerate(checkpoint.tree.listing.entries):
         if entry.type == "file":
             is_required = not is_log_in_checkpoint(entry.path) if required is None else entry.path in required
