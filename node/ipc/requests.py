@@ -231,7 +231,7 @@ ROUTES: Mapping[str, Route] = {
             "token": _TEXT,
             "name": _TEXT,
             "path": _TEXT,
-            "command": _WORD,
+            "program": _WORD,
             "again": _FLAG,
             "force": _FLAG,
         },

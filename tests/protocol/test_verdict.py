@@ -76,8 +76,8 @@ def test_a_yes_counts_the_ephemeral_only_artifacts_of_the_whole_group():
 def test_a_run_is_safe_with_a_durable_snapshot_that_lacks_only_what_a_failed_command_has_torn():
     torn = {"step-9": Reason(Code.CHECKPOINT_INCOMPLETE, "it is cut off")}
     few = Reason(Code.UNDER_REPLICATED, "too few copies")
-    assert decide(evidence_of_run({}, NO_REASON, has_failed=False)).safe
-    assert decide(evidence_of_run(torn, NO_REASON, has_failed=True)).safe
-    assert decide(evidence_of_run(torn, few, has_failed=False)).why == "step-9: it is cut off"
-    assert decide(evidence_of_run(torn, few, has_failed=True)).why.code is Code.UNDER_REPLICATED
-    assert not decide(evidence_of_run({"log": Reason(Code.QUEUED, "it is being read")}, NO_REASON, True)).safe
+    assert decide(evidence_of_run({}, NO_REASON, torn=())).safe
+    assert decide(evidence_of_run(torn, NO_REASON, torn=torn)).safe
+    assert decide(evidence_of_run(torn, few, torn=())).why == "step-9: it is cut off"
+    assert decide(evidence_of_run(torn, few, torn=torn)).why.code is Code.UNDER_REPLICATED
+    assert not decide(evidence_of_run({"log": Reason(Code.QUEUED, "it is being read")}, NO_REASON, ["log"])).safe

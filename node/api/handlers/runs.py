@@ -135,21 +135,21 @@ class RunsHandler:
         return {**self._news(run, "")}
 
     async def run_attempt(
-        self, run: str, token: str, name: str, path: str, command: str, again: bool, force: bool
+        self, run: str, token: str, name: str, path: str, program: str, again: bool, force: bool
     ) -> JsonObject:
         """Announce the watch `name` that the holder of a lease starts next, and protect what it may displace."""
         tenure = self.agent.runs.tenures.get(require_lease_name(run))
-        if name.partition("/")[0] != run.partition(SEAT)[0] or len(command.encode()) > COMMAND_BYTES_MAX:
-            raise ApiError("run_attempt needs a watch of this run, and a short command", EXIT_USAGE)
+        if name.partition("/")[0] != run.partition(SEAT)[0] or len(program.encode()) > COMMAND_BYTES_MAX:
+            raise ApiError("run_attempt needs a watch of this run, and a short program", EXIT_USAGE)
         lease = self.agent.runs.lease(run)
         if lease is None or text_in(lease.meta, "token") != _token(token):
             raise ApiError(f"another attempt has taken over {name}", code=Code.CONFLICT)
-        self.agent.watches.announce(path, AttemptTerms(name, command, tenure.term if tenure else 0))
+        self.agent.watches.announce(path, AttemptTerms(name, program, tenure.term if tenure else 0))
         if tenure is not None:
             tenure.forced = force
         view = self.agent.core.streams
         base = next(filter(view.is_available, order.snapshots_of(view, name)), None)
-        if base is not None and (cause := regressions.cause_at_start(Summary.of(base), path, command, again)):
+        if base is not None and (cause := regressions.cause_at_start(Summary.of(base), path, program, again)):
             await self._protect(name, order.history_of(view, base), cause)
         return {**self._news(run, "")}
 

@@ -288,7 +288,7 @@ class _Attempt:
         terms = {"keep_last": self._options.keep_last, "force": not start.continued}
         self._locks.enter_context(recording(self._directory, self._watch_name, self._folder))
         lease = self._leases[-1]
-        attempt = {"command": self._command, "again": self._starts_again, "force": self._options.force}
+        attempt = {"program": self._command, "again": self._starts_again, "force": self._options.force}
         place = {"path": str(self._folder), "name": self._watch_name}
         if news := self._ask_if_supported("run_attempt", run=lease.run, token=lease.token, **place, **attempt):
             self._hear(lease.run)(news)
