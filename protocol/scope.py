@@ -32,7 +32,7 @@ _DATA = ("", f"{FOLDER_KIND}/", f"{PART_KIND}/", f"{INDEX_KIND}/")
 # A guest sees no control record that is not listed here. These describe the fleet, and every guest may read them.
 _PUBLIC = tuple(f"{RESERVED_KIND}/{word}/" for word in ("config", "folders", "older", "removed", "revoked"))
 _RETIRED, _BROADCAST, _PIN, _RENEWED = (f"{RESERVED_KIND}/{w}/" for w in ("retired", "broadcast", "pin", "renewed"))
-_HELD = f"{RESERVED_KIND}/held/"
+_HELD, _DELETED = f"{RESERVED_KIND}/held/", f"{RESERVED_KIND}/deleted/"
 _RUNS = tuple(f"{RESERVED_KIND}/{word}/" for word in ("runs", "run-claims"))
 
 
@@ -129,11 +129,11 @@ class Access:
             return self._reads(called(name))
         if name.startswith(_PUBLIC) or name.startswith(f"{_PIN}{self.node}/") or self.may_write(name):
             return True
-        return self._reads(called(name.removeprefix(_BROADCAST)) if name.startswith(_BROADCAST) else _stream_of(name))
+        return self._reads(called(name.removeprefix(_BROADCAST)) if name.startswith(_BROADCAST) else stream_of(name))
 
     def may_write(self, name: str) -> bool:
         if name.startswith(f"{RESERVED_KIND}/"):
-            return name == f"{_RENEWED}{self.node}" or self._writes(_stream_of(name))
+            return name == f"{_RENEWED}{self.node}" or self._writes(stream_of(name))
         visible = called(name)
         kind, path = self._split(visible)
         if kind is None or not self._writes(visible):
@@ -159,7 +159,7 @@ class Access:
     def prefixes(self, write_only: bool = False) -> list[tuple[str, str]]:
         """Return sorted, disjoint name prefixes that cover all accessible records, each after its directory."""
         patterns = self.scope.write if write_only else (*self.scope.read, *self.scope.write)
-        writable = (_RETIRED, _HELD, *_RUNS)
+        writable = (_RETIRED, _HELD, _DELETED, *_RUNS)
         controls = writable if write_only else (*writable, _BROADCAST, f"{_PIN}{self.node}/", *_PUBLIC)
         found = {prefix: prefix.removesuffix("/") for prefix in controls}
         for name in (*BUILT_IN_KINDS, *(kind.name for kind in self.fleet.kinds)):
@@ -210,10 +210,10 @@ def _matches(globs: Iterable[str], path: str) -> bool:
     return any(fnmatchcase(path, glob) or (glob.endswith("/*") and fnmatchcase(path, glob[:-2])) for glob in globs)
 
 
-def _stream_of(name: str) -> str:
-    """Return the visible name that a retirement, a hold or a lease is about, or "" for another control record."""
+def stream_of(name: str) -> str:
+    """Return the visible name that a retirement, a hold, a deletion or a lease is about, or else an empty text."""
     if name.startswith(_HELD):
         return name.removeprefix(_HELD).rsplit("/", 2)[0]
-    if name.startswith(_RETIRED):
-        return name.removeprefix(_RETIRED).rpartition("/")[0]
+    if name.startswith((_RETIRED, _DELETED)):
+        return name.split("/", 2)[2].rpartition("/")[0]
     return next((name.removeprefix(prefix) for prefix in _RUNS if name.startswith(prefix)), "")

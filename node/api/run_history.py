@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TypedDict
 
 from node.ipc.interface import JsonObject
-from protocol.holds import explanation
+from protocol.holds import Cause, explanation
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
@@ -28,9 +28,9 @@ def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
     """List a run's protected snapshots and saves, oldest first. The other hosts' own snapshots are left out."""
     stream, rows = stream_of(run), list[ProtectionRow]()
     for hold in view.retirements.holds_below(stream):
-        is_meant = not hold.label and hold.is_active(view.ctx.now_ms)
+        is_meant = not hold.label and hold.is_active(view.ctx.now_ms) and hold.cause != Cause.HANDED_OVER
         index = view.at(hold.stream, hold.position) if is_meant else None
-        if index is None or not (hold.stream == stream or is_shared(index)):
+        if index is None or view.trash.hides(index) or not (hold.stream == stream or is_shared(index)):
             continue
         checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
         rows.append(

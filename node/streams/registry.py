@@ -1,20 +1,27 @@
-"""The stream writers of one agent, and the periodic removal of parts whose snapshot never came."""
+"""The stream writers of one agent, and the periodic retirement of what no writer prunes."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import time
+from collections.abc import Sequence
 from contextlib import suppress
 
 from node.runtime.context import AgentContext
+from node.streams import retiring
 from node.streams.writer import StreamError, StreamWriter, ask_all
+from protocol.effects import Report
 from protocol.errors import Code, Reason
-from protocol.names import PART_KIND, called, is_composite
-from protocol.streams import pruning, save_retention
+from protocol.fleet import WATCH_KIND
+from protocol.holds import held_snapshot
+from protocol.names import PART_KIND, called, is_composite, kind_in
+from protocol.streams import deleting, pruning, save_retention, upkeep
 from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 
 COLLECT_SECONDS = 3600.0  # on average; the jitter lets one node's retirement reach the others before they repeat it
+SPACE_SECONDS = 8.0  # between deleted runs that are retired for space; a holder reports its free space within 6 s
 
 
 class Streams:
@@ -37,14 +44,24 @@ class Streams:
             del self.writers[writer.stream]
         await writer.prune(policy, ended=True)
 
-    async def delete(self, stream: str) -> None:
-        """Retire every snapshot of a stream on all nodes. The data does not go to the trash. Raises StreamError."""
-        await ask_all(self._context, pruning.delete_stream(self._context.core.streams, stream))
+    async def delete(self, stream: str, below: Sequence[str] = ()) -> None:
+        """Delete a stream, and the streams `below` it that belong to it, on all nodes. Raises StreamError.
+
+        Only the deletion of a run or a watched directory can be undone.
+        """
+        view = self._context.core.streams
+        if deleting.is_undoable(view, stream):
+            await ask_all(self._context, deleting.delete(view, stream, below))
+            return
+        for each in (*below, stream):
+            await ask_all(self._context, pruning.delete_stream(view, each))
 
     async def collect_abandoned(self) -> None:
         """Retire, about once an hour, what a dead writer left incomplete, and the old saves of dead jobs."""
         while True:
-            await asyncio.sleep(COLLECT_SECONDS * random.uniform(0.5, 1.5))
+            await self._free_space_until(time.monotonic() + COLLECT_SECONDS * random.uniform(0.5, 1.5))
+            for run in deleting.expired(self._context.core.streams):
+                await self._purge(run, "it was deleted more than 24 hours ago")
             streams = set(self._context.core.streams.names())
             async for page in self._context.manifest.queries.all_artifacts(f"{PART_KIND}/*"):
                 streams |= {called(each.record.name) for each in page if is_composite(each.record.name)}
@@ -52,9 +69,39 @@ class Streams:
                 writing = self.writers[stream].state.epoch if stream in self.writers else ""
                 with suppress(StreamError):  # the disk takes no writes; the next round tries again
                     await ask_all(self._context, pruning.collect_abandoned(self._context.core.streams, stream, writing))
+                    await self._tidy(stream)
                 await asyncio.sleep(0)
             for folder in sorted({stream.rpartition("/")[0] for stream in streams}):
                 with suppress(StreamError):
                     if not self._context.core.anti_entropy.is_catching_up():
                         await ask_all(self._context, save_retention.prune(self._context.core.streams, folder))
                 await asyncio.sleep(0)
+
+    async def _tidy(self, stream: str) -> None:
+        """Apply the retention policy to a watched directory that has no writer here. Raises StreamError."""
+        context, view = self._context, self._context.core.streams
+        if kind_in(stream) != WATCH_KIND or stream in self.writers:
+            return
+        events = upkeep.tidy(view, stream)
+        if any(held_snapshot(event.name) for event in events):
+            await retiring.decide(context, stream, events)
+        else:
+            await retiring.retire(context, stream, events, retiring.NO_RULE)
+
+    async def _free_space_until(self, until: float) -> None:
+        """Retire deleted runs, the oldest first, while they take space that other data needs."""
+        core = self._context.core
+        while (left := until - time.monotonic()) > 0:
+            await asyncio.sleep(min(left, SPACE_SECONDS))
+            for run in deleting.in_the_way(core.streams, core.rotation):
+                if await self._purge(run, "it was deleted, and a disk is full"):
+                    break
+
+    async def _purge(self, run: deleting.DeletedRun, why: str) -> bool:
+        """Retire a deleted run. Returns whether anything was left to retire."""
+        events = deleting.purge(self._context.core.streams, run)
+        with suppress(StreamError):  # the disk takes no writes; the next round tries again
+            await ask_all(self._context, events)
+            if events:
+                self._context.report(Report("info", "snapshot_retired", f"retired {run.stream}: {why}"))
+        return bool(events)

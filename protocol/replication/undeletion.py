@@ -23,7 +23,7 @@ UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so 
 
 def is_restored(ctx: Context, version: Record) -> bool:
     """Whether a version from the trash is already restored, as its name's newest version or as a conflict copy."""
-    names = (version.name, name_apart(version.name, _label(version)))
+    names = (version.name, name_apart(version.name, restored_label(version)))
     return any(live.digest == version.digest for name in names for live in standing(ctx.versions(name))[:1])
 
 
@@ -36,7 +36,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool, has_sna
     meta |= {MODIFIED: modified_ns(version), SAVED: saved_stamp(version)}
     record = replace(version, meta=tuple(sorted(meta.items())))
     if (has_snapshots or standing(ctx.versions(version.name))) and not replace_newest:
-        conflict_copy = set_apart(record, _label(version))
+        conflict_copy = set_apart(record, restored_label(version))
         keeps_stamp = not (
             ctx.versions(conflict_copy.name) or ctx.expired(conflict_copy) or _was_deleted(ctx, conflict_copy)
         )
@@ -55,7 +55,7 @@ def _was_deleted(ctx: Context, conflict_copy: Record) -> bool:
     return any(version.deletes(conflict_copy.digest) for version in ctx.versions(conflict_copy.conflict_of))
 
 
-def _label(version: Record) -> str:
+def restored_label(version: Record) -> str:
     return f"restored-{version.digest.hex()[:LABEL_DIGITS]}"
 
 

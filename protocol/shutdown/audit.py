@@ -28,6 +28,7 @@ from protocol.replication.policy import Policy
 from protocol.replication.retention import Retention
 from protocol.shutdown.bulk_checks import BulkChecks
 from protocol.shutdown.confirmations import Confirmations
+from protocol.streams.trash import Trash
 from protocol.transfers.outbound import Outbound
 from protocol.values import Digest, Holding, NodeId, Record, State, StoreId
 from protocol.verdict import CopyReport, Shortfall, survives
@@ -75,6 +76,7 @@ class AuditRun:
         self.void = False  # a node that it counted on has gone: the audit must start again
         self._items: dict[Digest, Item] = {}
         self._turns: deque[Digest] = deque()
+        self._trash = Trash(self.ctx)
         self._bulk = BulkChecks(self.questions)
         self._proven = self._bulk.proven
         self._listed_upto = b""
@@ -136,6 +138,8 @@ class AuditRun:
         """Add a version to the audit if its data is on this node, and ask its holders to confirm their copies."""
         if record.state is not State.LIVE or record.kind == RESERVED_KIND:
             return
+        if self._trash.hides(record):
+            return  # no promise depends on a deleted run
         pending, own = self.backlog.open.get(record.key), self.ctx.accepted_here(record)
         if not any(holding.store == self.ctx.store for holding in holdings):
             if not self._is_here(record):

@@ -48,7 +48,7 @@ def highest_generation(view: StreamView, name: str) -> int:
     generations = [Summary.of(index).generation for index in view.snapshots(stream_of(name))]
     if (result := result_of(view, name)) is not None:
         generations.append(result.generation)
-    return max(generations, default=0)
+    return max(0, view.trash.generation(stream_of(name)), *generations)
 
 
 def next_generation(view: StreamView, name: str, term: Hlc = 0) -> int:

@@ -183,8 +183,23 @@ def delete_stream(view: StreamView, stream: str) -> list[Declare]:
     for epoch in view.epochs(stream).values():
         events += [holding.released(hold) for hold in epoch.holds if not hold.label]
         epoch.holds = [hold for hold in epoch.holds if hold.label]
-        if epoch.is_shared:
-            events.append(retire_save(stream, epoch.name))
-        elif epoch.records:
-            events += _conditional(stream, epoch, max(epoch.records) + 1, Numbers())
+        events += delete_epoch(stream, epoch)
     return events
+
+
+def delete_epoch(stream: str, epoch: Epoch, staying: Mapping[int, Record] | None = None) -> list[Declare]:
+    """Retire the known records of an epoch, except its held snapshots and the indexes in `staying`."""
+    if epoch.is_shared:
+        return [] if epoch.holds else [retire_save(stream, epoch.name)]
+    if not epoch.records:
+        return []
+    last = max(epoch.indexes) if staying else max(epoch.records)
+    return _conditional(stream, epoch, last + 1, needed_by(staying or {}))
+
+
+def amend(stream: str, epoch: Epoch, stated: Retirement, spared: Collection[int]) -> list[Declare]:
+    """Retire what a refused retirement lists, except the indexes in `spared` and what its author did not know."""
+    last = NUMBERS if stated.through is None else stated.through
+    staying = {n: index for n, index in epoch.indexes.items() if n in spared or n > last or not stated.lists(n)}
+    below = min(stated.below, max(epoch.records) + 1)
+    return _conditional(stream, epoch, below, Numbers.union([stated.kept, needed_by(staying)]), stated.ended)

@@ -92,6 +92,7 @@ class Trash:
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
+        self._last: tuple[tuple[str, int, int], bool] | None = None  # the last result of `_hides_epoch`
 
     def deletion_of(self, index: Record) -> Deletion | None:
         """Return the deletion that hides a snapshot, if any."""
@@ -106,12 +107,15 @@ class Trash:
             return False
         if is_index(record.name):
             return self.deletion_of(record) is not None
-        stream = called(record.name)
-        if not self.ctx.catalog.below(f"{DELETED}/{top_of(stream)}", 1):
-            return False
-        epoch = position_of(record.name).epoch
-        indexes = self.ctx.catalog.below(f"{INDEX_KIND}/{stream}/{epoch}", EPOCH_RECORDS_MAX)
-        return bool(indexes) and all(self.deletion_of(index) for index in indexes)
+        return self._hides_epoch(f"{INDEX_KIND}/{called(record.name)}/{position_of(record.name).epoch}")
+
+    def _hides_epoch(self, prefix: str) -> bool:
+        """Cached for the current event, because an epoch may have thousands of parts."""
+        key = (prefix, self.ctx.now_ms, self.ctx.last_durable)
+        if self._last is None or self._last[0] != key:
+            indexes = self.ctx.catalog.below(prefix, EPOCH_RECORDS_MAX)
+            self._last = key, bool(indexes) and all(self.deletion_of(index) for index in indexes)
+        return self._last[1]
 
     def is_line_deleted(self, stream: str, line: str) -> bool:
         deletion = Deletion.of(self.ctx.current(line_deletion_name(stream, line)))

@@ -27,7 +27,10 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
 from protocol.shares.records import is_shared
+from protocol.streams import deleting, holding
 from protocol.streams.pruning import delete_snapshot, is_active, retire_save
+from protocol.streams.summary import short_name
+from protocol.streams.trash import top_of
 from protocol.values import Record, State
 from storage.blobstore.trash import TrashReason
 
@@ -85,6 +88,9 @@ class RemovalHandler:
             raise ApiError(f"this snapshot of {name} has just been deleted", code=Code.NOT_FOUND)
         if is_shared(index):
             self._check_stream(name)
+        self._check_holds(name, epoch.name, None if is_shared(index) else position.number)
+        protections = [hold for hold in epoch.holds if is_shared(index) or hold.position == position]
+        epoch.holds = [hold for hold in epoch.holds if hold not in protections]
         events = [retire_save(name, epoch.name)] if is_shared(index) else delete_snapshot(name, epoch, position.number)
         if not (may_go and events):
             message = (
@@ -92,7 +98,7 @@ class RemovalHandler:
             )
             raise ApiError(f"{message}; `spore rm {name}` deletes all", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
         try:
-            await ask_all(agent, events)
+            await ask_all(agent, [*map(holding.released, protections), *events])
         except StreamError as error:
             raise ApiError(reason_of(error)) from error
         newest = (newest_record(agent, name) or index).digest.hex()
@@ -165,11 +171,19 @@ class RemovalHandler:
         return (record async for record in self._listed(glob) if age_ms(record.hlc, before_ms) >= 0)
 
     async def _remove_all(self, listed: list[tuple[str, str]], before_ms: int = 0) -> r.RemovedMany:
+        """Delete the listed names. A run's hosts and saves share the outcome of their run, if that is listed too."""
+        runs = {name: self._of_run(name) for name, _ in listed if deleting.is_undoable(self.agent.core.streams, name)}
+        included = {each: run for run, below in runs.items() for each in below}
+        separate = [(name, digest) for name, digest in listed if called(name) not in included]
         refused: list[r.NameReason] = []
-        for first in range(0, len(listed), REMOVALS_AT_ONCE):
-            batch = listed[first : first + REMOVALS_AT_ONCE]
+        for first in range(0, len(separate), REMOVALS_AT_ONCE):
+            batch = separate[first : first + REMOVALS_AT_ONCE]
             reasons = await asyncio.gather(*(_refusal(self._remove(*each, before_ms)) for each in batch))
             refused += [{"name": name, "why": why} for (name, _), why in zip(batch, reasons, strict=True) if why]
+        failed = {row["name"]: row["why"] for row in refused}
+        for name, _ in listed:
+            if why := failed.get(included.get(called(name), "")):
+                refused.append({"name": name, "why": why})
         return {"removed": len(listed) - len(refused), "refused": refused[:REFUSALS_MAX]}
 
     async def _remove(self, name: str, digest: str = "", before_ms: int = 0) -> None:
@@ -193,11 +207,13 @@ class RemovalHandler:
             )
         has_parts = self._check_stream(stream)
         below = [each for each in self._of_run(stream) if self._check_stream(each)] if has_parts else []
+        for each in [stream, *below] if has_parts else ():
+            self._check_holds(each)
         if plain or not has_parts:  # first, because the core may refuse, and a retirement cannot be undone
             await ask_core(self.agent, partial(e.Remove, name=name, before_ms=before_ms))
         try:
-            for each in [*below, stream] if has_parts else ():
-                await self.agent.streams.delete(each)
+            if has_parts:
+                await self.agent.streams.delete(stream, below)
         except StreamError as error:
             raise ApiError(reason_of(error)) from error
 
@@ -210,12 +226,20 @@ class RemovalHandler:
         hosts = (name for name in view.names(stream) if re.fullmatch(r"/host-\d+", name.removeprefix(stream)))
         return sorted({*saves, *hosts})
 
+    def _check_holds(self, stream: str, epoch: str = "", number: int | None = None) -> None:
+        """Raise ApiError if a user holds a snapshot of a stream, or the given one."""
+        view = self.agent.core.streams
+        for hold in view.retirements.holds(stream, epoch):
+            index = view.at(stream, hold.position) if hold.label and not hold.released else None
+            if index is not None and not view.trash.hides(index) and number in (None, hold.position.number):
+                run = short_name(top_of(stream) if hold.needs is None else stream)
+                release = f"`spore restore {run} --release {hold.label}` releases it"
+                raise ApiError(f"{stream} has a snapshot that is held as {hold.label}; {release}", code=Code.CONFLICT)
+
     def _check_stream(self, stream: str) -> bool:
         """Return whether a name has snapshots or parts. Raises ApiError if this node must not delete them now."""
         agent = self.agent
-        epochs = (
-            [epoch for epoch in agent.core.streams.epochs(stream).values() if epoch.records] if "/" in stream else []
-        )
+        epochs = deleting.remaining_epochs(agent.core.streams, stream) if "/" in stream else []
         if not epochs:
             return False
         writers = [epoch.origin for epoch in epochs if is_active(agent.core.streams, epoch)]

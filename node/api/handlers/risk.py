@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from itertools import islice
 
 from node.agent.agent import Agent
 from node.api import responses as r
@@ -38,7 +39,8 @@ class RiskHandler:
             return self._by_stream(self._with_backups(await self.cluster_risk(), cluster)) + await self._orphans()
         backlog = self.agent.core.backlog
         rows: list[r.RiskRow] = []
-        for pending in backlog.own_open()[:limit]:
+        trash = self.agent.core.streams.trash
+        for pending in islice((each for each in backlog.own_open() if not trash.hides(each.record)), limit):
             pool = backlog.pool_of(pending.record)
             row = _row(pending.record, len(pending.receipts), pool.copies, backlog.why(pending, pool))
             rows.append({**row, "kept": self._kept(pending)})
@@ -74,7 +76,7 @@ class RiskHandler:
             stopped = (e for e in view.epochs(stream).values() if e.name != writing and not is_active(view, e))
             stopped = (epoch for epoch in stopped if not epoch.is_shared)
             rows += [_incomplete_row(save) for save in view.saves(stream) if save.lacks]
-            if parts := [part for epoch in stopped for part in epoch.unreferenced()]:
+            if parts := [part for epoch in stopped for part in epoch.unreferenced() if not view.trash.hides(part)]:
                 origin, size = parts[-1].origin, sum(part.size for part in parts)
                 why = f"{origin} stopped before it finished a snapshot; the parts are deleted after a day or more"
                 row = _row(parts[-1], 0, 0, Reason(Code.CHECKPOINT_INCOMPLETE, why))
@@ -86,7 +88,7 @@ class RiskHandler:
         """List this node's artifacts that were durable, have lost copies, and are queued for repair."""
         core, rows = self.agent.core, []
         for danger, record in core.repair.worst(RISK_ROWS_MAX):
-            if record.origin == self.agent.node:
+            if record.origin == self.agent.node and not core.streams.trash.hides(record):
                 why = Reason(
                     Code.QUEUED, f"copies were lost, {danger.copies} are left; repair is queued behind new data"
                 )
@@ -155,7 +157,7 @@ class RiskHandler:
 
     def _risk_row(self, record: Record) -> r.RiskRow | None:
         core = self.agent.core
-        if record.kind == RESERVED_KIND or core.retention.beyond(record):
+        if record.kind == RESERVED_KIND or core.retention.beyond(record) or core.streams.trash.hides(record):
             return None
         holdings = core.ctx.catalog.holdings(record.digest)
         there = {h.store for h in holdings if core.members.is_alive(h.node)}

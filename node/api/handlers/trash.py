@@ -13,6 +13,7 @@ from node.agent import trash
 from node.agent.agent import Agent
 from node.agent.trash import Found
 from node.api import responses as r
+from node.api.deleted_runs import DeletedRuns
 from node.api.handlers.put import PutHandler
 from node.api.responses import version_of
 from node.dbsearch.queries import QueryFailedError
@@ -48,18 +49,24 @@ class TrashHandler:
         for each in sorted(found, key=lambda each: (called(each.trashed.record.name), each.trashed.record.order)):
             if not is_restored(self.agent.core.ctx, each.trashed.record):
                 yield _row(each)
+        for row in DeletedRuns(self.agent).rows(pattern):
+            yield row
         yield _result(not_asked)
 
     async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[r.UndeleteRow | r.TrashResult]:
         if not pattern:
             raise ApiError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
         found, not_asked = await trash.search(self.agent, pattern)
-        if not (chosen := self._choose(found, pattern, version.lower(), replace)):
+        deleted_runs = DeletedRuns(self.agent)
+        runs = deleted_runs.choose(pattern, version.lower())
+        if not (chosen := self._choose(found, pattern, version.lower(), replace)) and not runs:
             await asyncio.sleep(RETRY_SECONDS)
             found, not_asked = await trash.search(self.agent, pattern)
             chosen = self._choose(found, pattern, version.lower(), replace)
-        if not chosen:
+        if not (chosen or runs):
             raise ApiError(_nothing_found(pattern, version, not_asked), code=Code.NOT_FOUND)
+        for run in runs:
+            yield await deleted_runs.restore(run, replace)
         for batch in _batches(chosen):
             for row in await asyncio.gather(*(self._restore(each, replace) for each in batch)):
                 yield row

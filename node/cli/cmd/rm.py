@@ -46,9 +46,9 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
     """Delete artifacts on every node.
 
     NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
-    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except runs, watched
-    directories and multi-host checkpoints. For a local path or the end of a name, the command shows the full name and
-    asks first.
+    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except a multi-host
+    checkpoint that is deleted without its run. For a local path or the end of a name, the command shows the full name
+    and asks first.
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
@@ -104,8 +104,7 @@ def _remove(client: Client, name: str, options: _Options) -> None:
     else:
         print(f"{plain(facts['name'])} is deleted; each node removes its copy when it learns of the deletion")
         print_conflict_copies(facts.get("set_apart", ()))
-        if not streams:
-            _print_undo_hint(name)
+        _print_undo_hint(name)
 
 
 def _watched(selected: list[Fields]) -> list[Fields]:
@@ -113,10 +112,10 @@ def _watched(selected: list[Fields]) -> list[Fields]:
 
 
 def _require_consent(selected: list[Fields], options: _Options) -> None:
-    """Refuse to delete a watched directory's history from a script that lacks --yes: it does not go to the trash."""
+    """Refuse to delete a watched directory's history from a script that lacks --yes."""
     watched = _watched(selected)
     if watched and not (options.yes or options.asks):
-        message = f"deleting all snapshots of {plain(watched[0]['name'])} cannot be undone; add --yes"
+        message = f"this deletes all snapshots of {plain(watched[0]['name'])}; add --yes"
         raise CommandError(message, code=Code.INVALID_REQUEST)
 
 
@@ -180,7 +179,7 @@ def _confirm(selected: list[Fields], age: str) -> None:
     if len(selected) > SHOWN_MAX:
         lines.append(f"  and {len(selected) - SHOWN_MAX:,} more; --dry-run lists them all")
     if _watched(selected):
-        lines.append("The snapshots of a watched directory do not go to the trash. The directory itself stays.")
+        lines.append("All snapshots of a watched directory are deleted. The directory itself stays.")
     question = f"Delete {_summary(selected)}{age} on every node, including the original files? [y/N] "
     _ask("\n".join([*lines, question]))
 

@@ -1,0 +1,197 @@
+"""Builds the events that delete a run or a watched directory, undo that, and finally retire its snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from protocol.clock import COUNTER_BITS
+from protocol.composites import (
+    EPOCH_RECORDS_MAX,
+    INHERITED_MARK,
+    Retirement,
+    is_index,
+    position_of,
+    retirement_name,
+)
+from protocol.events import Declare, Inherit
+from protocol.fleet import WATCH_KIND
+from protocol.names import INDEX_KIND, called, is_composite
+from protocol.replication.rotation import RESUME_POINTS, Rotation
+from protocol.shares.records import is_shared
+from protocol.streams import holding, pruning
+from protocol.streams.summary import Summary
+from protocol.streams.trash import KEPT_MS, Deletion, deletion_name
+from protocol.streams.view import Epoch, StreamView
+from protocol.values import Record, State
+
+PENDING_CHECKED_MAX = 100  # a full disk refuses all of them alike
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedRun:
+    """The snapshots that one `spore rm` has hidden and that are not retired yet."""
+
+    stream: str
+    at_ms: int
+    deletions: dict[str, Deletion]  # by the name of their record
+    indexes: tuple[Record, ...]  # also those of its other hosts and of its multi-host saves
+
+    @property
+    def is_copied(self) -> bool:
+        return any(deletion.copied for deletion in self.deletions.values())
+
+    @property
+    def snapshots(self) -> list[Record]:
+        """The snapshots of the directory itself, newest first."""
+        own = [index for index in self.indexes if called(index.name) == self.stream and not is_shared(index)]
+        return sorted(own, key=lambda index: (Summary.of(index).generation, index.order), reverse=True)
+
+
+def indexes_below(view: StreamView, stream: str) -> list[Record]:
+    """Return the indexes of a stream and of the streams below it that are not retired, including the deleted ones."""
+    known = view.ctx.catalog.below(f"{INDEX_KIND}/{stream}", EPOCH_RECORDS_MAX)
+    live = (index for index in known if index.state is State.LIVE and is_composite(index.name))
+    return [index for index in live if not view.retirements.covers(index)]
+
+
+def deleted_runs(view: StreamView, since_ms: int = 0) -> list[DeletedRun]:
+    """Return the deletions since a time that still hide a snapshot, oldest first."""
+    groups: dict[tuple[int, str], dict[str, Deletion]] = {}
+    for name, deletion in view.trash.records().items():
+        if not deletion.undone and deletion.at_ms >= since_ms:
+            groups.setdefault((deletion.at_ms, deletion.run), {})[name] = deletion
+    runs = []
+    for (at_ms, stream), deletions in sorted(groups.items()):
+        named = (index for index in indexes_below(view, stream) if deletion_name(index) in deletions)
+        if indexes := tuple(filter(view.trash.hides, named)):
+            runs.append(DeletedRun(stream, at_ms, deletions, indexes))
+    return runs
+
+
+def is_undoable(view: StreamView, stream: str) -> bool:
+    """Whether a name is a run or a watched directory. Any other stream is retired at once."""
+    return stream.startswith(f"{WATCH_KIND}/") and not all(map(is_shared, view.snapshots(stream)))
+
+
+def remaining_epochs(view: StreamView, stream: str) -> list[Epoch]:
+    """Return the epochs of a stream that have records and are not deleted."""
+    epochs = (epoch for epoch in view.epochs(stream).values() if epoch.records)
+    return [epoch for epoch in epochs if not (epoch.indexes and all(map(view.trash.hides, epoch.indexes.values())))]
+
+
+def delete(view: StreamView, stream: str, below: Sequence[str]) -> list[Declare]:
+    """Delete a watched directory and the streams `below` it. Parts without any snapshot are retired at once."""
+    streams = (stream, *below)
+    indexes = [index for index in indexes_below(view, stream) if called(index.name) in streams]
+    visible = [index for index in indexes if not view.trash.hides(index)]
+    ctx = view.ctx
+    until = max([ctx.clock.last, ctx.now_ms << COUNTER_BITS, *(index.hlc for index in visible)])
+    generations: dict[str, int] = {}
+    for index in visible:
+        generation = 0 if is_shared(index) else Summary.of(index).generation
+        generations[deletion_name(index)] = max(generation, generations.get(deletion_name(index), 0))
+    events = [Declare(0, name, Deletion(stream, ctx.now_ms, until, top).meta()) for name, top in generations.items()]
+    for name in streams:
+        unfinished = (epoch for epoch in view.epochs(name).values() if not epoch.indexes)
+        events += [event for epoch in unfinished for event in pruning.delete_epoch(name, epoch)]
+    return events
+
+
+def undelete(run: DeletedRun) -> list[Declare]:
+    """Show a deleted run's snapshots again under their name."""
+    return [Declare(0, name, replace(each, undone=1).meta()) for name, each in run.deletions.items()]
+
+
+def can_copy(view: StreamView, index: Record) -> bool:
+    """Whether live nodes have a whole snapshot. A backup does not count, because it stores parts by stream."""
+    records = view.whole(index)
+    return records is not None and all(view.is_reachable(record.digest) for record in records)
+
+
+def copy(view: StreamView, run: DeletedRun, stream: str) -> tuple[list[Inherit], list[Declare]]:
+    """Record a deleted run's whole snapshots under another name. Post the second list once the first is committed.
+
+    The copies have the same epochs and numbers, so they keep their ancestry. No bytes are sent.
+    """
+    records: dict[str, Record] = {}
+    for index in sorted(run.indexes, key=lambda index: index.order):
+        records |= {record.name: record for record in view.whole(index) or ()}
+    inherits, epochs = [], {}
+    for record in records.values():
+        name = record.name.replace(f"/{run.stream}/", f"/{stream}/", 1)
+        marks = () if is_index(name) else (INHERITED_MARK,)
+        inherits.append(Inherit(0, name, record, tuple({**dict(record.meta), **dict(marks)}.items())))
+        if not is_shared(record):
+            epochs[retirement_name(called(name), position_of(name).epoch)] = Retirement(ended=True)
+    events = [Declare(0, name, retirement.meta()) for name, retirement in epochs.items()]
+    events += [Declare(0, name, replace(each, copied=1).meta()) for name, each in run.deletions.items()]
+    return inherits, events
+
+
+def purge(view: StreamView, run: DeletedRun) -> list[Declare]:
+    """Retire a deleted run's snapshots for good. Held ones stay, and so do protected ones after a guest's deletion."""
+    events: list[Declare] = []
+    ends_protections = not _is_by_guest(view, run)
+    for stream, epoch in _epochs_of(view, run.indexes):
+        hidden = {number for number, index in epoch.indexes.items() if view.trash.hides(index)}
+        ended = [hold for hold in epoch.holds if ends_protections and not hold.label and hold.position.number in hidden]
+        events += map(holding.released, ended)
+        epoch.holds = [hold for hold in epoch.holds if hold not in ended]
+        staying = {number: index for number, index in epoch.indexes.items() if number not in hidden}
+        events += pruning.delete_epoch(stream, epoch, staying)
+    return events
+
+
+def _is_by_guest(view: StreamView, run: DeletedRun) -> bool:
+    records = filter(None, map(view.ctx.current, run.deletions))
+    return any(record.origin in view.members.guests for record in records)
+
+
+def recoverable_until_ms(view: StreamView, run: DeletedRun) -> int:
+    """Return when the last of a deleted run's snapshots is retired, unless the disks fill up before."""
+    holds = view.retirements.holds(run.stream) if _is_by_guest(view, run) else ()
+    return max([run.at_ms + KEPT_MS, *(hold.until_ms for hold in holds if not hold.released)])
+
+
+def _epochs_of(view: StreamView, indexes: Iterable[Record]) -> list[tuple[str, Epoch]]:
+    wanted = {(called(index.name), position_of(index.name).epoch) for index in indexes}
+    epochs = {stream: view.epochs(stream) for stream in dict.fromkeys(stream for stream, _ in sorted(wanted))}
+    return [(stream, epochs[stream][name]) for stream, name in sorted(wanted) if name in epochs[stream]]
+
+
+def records_of(view: StreamView, run: DeletedRun) -> list[Record]:
+    return [record for _, epoch in _epochs_of(view, run.indexes) for record in epoch.records.values()]
+
+
+def expired(view: StreamView) -> list[DeletedRun]:
+    """Return the deleted runs whose 24 hours are over. A node that may have missed an undelete returns none."""
+    if not view.is_up_to_date():
+        return []
+    return [run for run in deleted_runs(view) if view.ctx.now_ms - run.at_ms >= KEPT_MS]
+
+
+def in_the_way(view: StreamView, rotation: Rotation) -> list[DeletedRun]:
+    """Return the deleted runs that occupy this node's full disk, or a disk that refuses its data, oldest first."""
+    backlog, is_full = view.backlog, _is_full_here(view)
+    waiting = [pending for pending in backlog.own_open() if not pending.asked][:PENDING_CHECKED_MAX]
+    if not ((is_full or waiting) and view.is_up_to_date()):
+        return []
+    runs = []
+    for run in deleted_runs(view, view.ctx.now_ms - 2 * KEPT_MS):  # `expired` has returned the older ones
+        records = records_of(view, run)
+        needed = (pending for pending in waiting if not view.trash.hides(pending.record))
+        full = {node for pending in needed for node in rotation.full_nodes(pending, records)}
+        is_there = any(held.node in full for record in records for held in backlog.copies_of(record.digest))
+        if is_there or (is_full and any(backlog.has_bytes(record.digest) for record in records)):
+            runs.append(run)
+    return runs
+
+
+def _is_full_here(view: StreamView) -> bool:
+    """Whether this node's disk has reached its cap. A node that is draining or has failed is not full."""
+    row, routing = view.members.own, view.ctx.routing
+    if row.accepting or not 0 < row.used_bytes <= row.capacity_bytes:
+        return False
+    is_capped = 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes
+    return is_capped or row.capacity_bytes - row.used_bytes < routing.min_free_bytes
