@@ -27,6 +27,7 @@ from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
 from protocol.gossip.snapshot_sync import MANY_ROWS
+from protocol.guests.custody import Custody
 from protocol.guests.gateway import Gateway
 from protocol.guests.link import GuestLink
 from protocol.guests.walks import Walks
@@ -126,8 +127,9 @@ class NodeCore:
         self.sweep = Sweep(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction)
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
+        custody = Custody(self.streams, self.rumors, self.acceptance.declare)
         self.guests = Gateway(
-            self.rumors, self.inbound, self.capabilities, self.walks, self._on_confirm, self.shutdown.on_farewell
+            custody, self.inbound, self.capabilities, self.walks, self._on_confirm, self.shutdown.on_farewell
         )
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
         self.inbound.start_from(boot * TRANSFERS_PER_BOOT)

@@ -32,6 +32,8 @@ class Cause(StrEnum):
     STARTED_AGAIN = "started_again"
     NAME_TAKEN = "name_taken"
     ABANDONED = "abandoned"
+    HANDED_OVER = "handed_over"  # no sign of a mistake, so it is not announced and does not count against the bound
+    DELETED = "deleted"
 
 
 _EXPLANATIONS: dict[str, str] = {
@@ -42,6 +44,8 @@ _EXPLANATIONS: dict[str, str] = {
     Cause.STARTED_AGAIN: "the finished run started again",
     Cause.NAME_TAKEN: "another directory or writer took the name",
     Cause.ABANDONED: "the run continued from an earlier snapshot",
+    Cause.HANDED_OVER: "a guest continued the run",
+    Cause.DELETED: "a guest deleted the run",
 }
 
 

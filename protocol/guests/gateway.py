@@ -6,7 +6,8 @@ Guests are not in `Membership.sessions`, so no other component receives their me
 - `screen` sees every effect of the core. It drops those for a guest that are not listed, and rows outside the scope.
 
 A guest may read any content that a record in its scope names. A guest's record is therefore accepted only if the guest
-could read its content before, or has just uploaded every byte of it (see `node.bulk.possession`).
+could read its content before, or has just uploaded every byte of it (see `node.bulk.possession`). `records` and
+`custody` keep a guest from ending the history of a stream.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from protocol.clock import stamp_ms
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import GuestUp
 from protocol.gossip.capabilities import GUESTS, Capabilities
-from protocol.gossip.rumors import Rumors, pages
+from protocol.gossip.rumors import pages
+from protocol.guests import records as stream_records
+from protocol.guests.custody import Custody, is_guarded
 from protocol.guests.quotas import Quotas
 from protocol.guests.walks import Walk, Walks
 from protocol.names import RESERVED_KIND, called, is_composite
@@ -59,20 +62,22 @@ class Guest:
 class Gateway:
     def __init__(
         self,
-        rumors: Rumors,
+        custody: Custody,
         inbound: Inbound,
         capabilities: Capabilities,
         walks: Walks,
         on_confirm: Callable[[NodeId, m.Confirm], None],
         on_farewell: Callable[[NodeId, m.Farewell], None],
     ) -> None:
-        self.ctx, self.members = rumors.ctx, rumors.members
-        self.rumors, self.inbound, self.capabilities, self.walks = rumors, inbound, capabilities, walks
+        self.custody, self.rumors = custody, custody.rumors
+        self.ctx, self.members = self.rumors.ctx, self.rumors.members
+        self.inbound, self.capabilities, self.walks = inbound, capabilities, walks
         self.quotas = Quotas(self.ctx, self.members, walks)
         self.sessions: dict[NodeId, Guest] = {}
         self._confirm, self._farewell = on_confirm, on_farewell
         self._claimed: dict[NodeId, Claim] = {}  # the liveness that following guests were last told
         self._view_version = -1
+        self._refusals: list[tuple[Access, str]] = []  # since the last tick; `screen` may not add effects
         self._readers: dict[type, Callable[[Guest, Any], object]] = {
             m.RowsMessage: self._on_rows,
             m.ScopeWanted: self._on_scope_wanted,
@@ -181,8 +186,14 @@ class Gateway:
             self._commit_row(guest, self._row(guest, row))
         access = self._access(guest)
         new = (record for record in message.rows.records if not self.ctx.knows_record(record))
-        if records := tuple(record for record in new if self._takes_without_upload(guest, access, record)):
+        taken = [record for record in new if self._takes_without_upload(guest, access, record)]
+        if records := tuple(record for record in taken if not is_guarded(record)):
             self.rumors.on_rows(guest.node, Rows(records))
+        for record in sorted(taken, key=lambda record: record.name):  # holds sort before retirements
+            if is_guarded(record):
+                self.custody.on_record(access, record)
+            else:
+                self.custody.on_upload(access, record)
 
     def _takes_without_upload(self, guest: Guest, access: Access, record: Record) -> bool:
         if why := self._forbidden(access, record):
@@ -207,7 +218,7 @@ class Gateway:
             current = self.ctx.current(record.name)
             if current is None or current.origin in self.members.guests or stamp_ms(record.hlc - current.hlc) > 0:
                 return f"the timestamp of {called(record.name)} is in the future: set the clock of {access.node}"
-        return ""
+        return stream_records.refusal(self.custody.view, access, record)
 
     def _is_proven(self, access: Access, record: Record) -> bool:
         """Whether a guest may already read the content of its new record."""
@@ -224,6 +235,8 @@ class Gateway:
             answers = tuple(why or m.BUSY for why in verdicts)
             self.ctx.send(guest.node, m.Take(offer.transfer, answers, ((),) * len(records)))
             return
+        for record in records:
+            self.custody.on_upload(access, record)
         unproven = frozenset(record.digest for record in records if not self._is_proven(access, record))
         self.inbound.on_offer(guest.node, m.Offer(offer.transfer, tuple(map(OfferItem, records))), unproven)
 
@@ -320,6 +333,10 @@ class Gateway:
 
     def tick(self) -> None:
         self.quotas.expire(self.inbound.arriving)
+        refusals, self._refusals = self._refusals, []
+        for access, why in refusals:
+            self.custody.on_refusal(access, why)
+        self.custody.tick()
         changed: list[Claim] = []
         if self.sessions and self._view_version != self.members.swim.view.version:
             claims, self._view_version = self._claims(), self.members.swim.view.version
@@ -350,6 +367,8 @@ class Gateway:
 
     def _filtered(self, guest: Guest, message: m.Message) -> m.Message | None:
         access = self._access(guest)
+        if isinstance(message, m.Take):
+            self._refusals += [(access, why) for why in dict.fromkeys(message.refused) if why]
         if isinstance(message, m.RowsMessage):
             rows = self._readable(access, message.rows)
             return m.RowsMessage(rows) if rows else None

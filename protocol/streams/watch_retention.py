@@ -64,6 +64,7 @@ class WatchPolicy:
             *(Kept(index, Rule.CURRENT) for index in self._current),
             *self._held(),
             *(kept for kept in extra if kept.rule is Rule.PROTECTED),
+            *self._handed_over(),
             *(Kept(index, Rule.LAST_SAVES) for index in saves if Summary.of(index).checkpoint),
             *(Kept(index, Rule.LAST_CHANGES) for index in (*saves, *last_changes(history, count), *history[:count])),
             *(kept for kept in extra if kept.rule is not Rule.PROTECTED),
@@ -74,7 +75,8 @@ class WatchPolicy:
 
     def decisions(self) -> list[Declare]:
         """Return the events that record new protections and release surplus ones. Post them before pruning."""
-        return keeping.changes(self.protected, self.explain(self._history))
+        kept = self.explain(self._history)
+        return keeping.changes(releasable(self._view, self.protected, kept), kept)
 
     def _is_durable(self, index: Record) -> bool:
         if index.name not in self._durable:
@@ -90,12 +92,17 @@ class WatchPolicy:
     def _held(self) -> list[Kept]:
         return [Kept(index, Rule.HELD, 0, hold) for index, hold in self._snapshots(lambda hold: bool(hold.label))]
 
+    def _handed_over(self) -> list[Kept]:
+        """Return the snapshots that members protect against a guest. `protocol.guests.guard` bounds them."""
+        found = self._snapshots(lambda hold: hold.cause == Cause.HANDED_OVER)
+        return [Kept(index, Rule.PROTECTED, hold.until_ms, hold) for index, hold in found]
+
     def _protected(self, suspects: Iterable[Suspect]) -> list[Protected]:
         """Return the recorded protections, and those that nobody has decided on yet."""
         protected = []
-        for index, hold in self._snapshots(lambda hold: not hold.label):
+        for index, hold in self._snapshots(_is_regression):
             protected.append(self._with_hold(index, hold, recorded=True))
-        decided: set[Position] = {hold.position for hold in self._holds if not hold.label}
+        decided: set[Position] = {hold.position for hold in self._holds if _is_regression(hold)}
         for history, cause, since_ms in self._regressions(suspects):
             if cause is Cause.STEP_FELL and any(_same_step(each, history[0]) for each in protected):
                 continue  # the trainer has now deleted the checkpoint that it ignored earlier
@@ -123,6 +130,18 @@ class WatchPolicy:
         if hold.cause in (Cause.SHRANK, Cause.MOUNT_CHANGED):
             point = replace(point, content=(point.content, Summary.of(index).change))
         return Protected(point, hold, recorded, self._is_durable(index))
+
+
+def releasable(view: StreamView, protected: Sequence[Protected], kept: Iterable[Kept]) -> Sequence[Protected]:
+    """Leave out the recorded protections if a member would release them in favor of steps that a guest has stated."""
+    rivals = (each.index.origin for each in kept if each.rule in (Rule.PROTECTED, Rule.HOUR_OLDER, Rule.DAY_OLDER))
+    if view.ctx.scope is None and any(origin in view.members.guests for origin in rivals):
+        return [each for each in protected if not each.recorded]
+    return protected
+
+
+def _is_regression(hold: Hold) -> bool:
+    return not hold.label and hold.cause != Cause.HANDED_OVER
 
 
 def _same_step(protected: Protected, index: Record) -> bool:
