@@ -117,7 +117,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         "node/workflows/run/kills.py",
         "if number in ABRUPT:\n            return True",
         "if number in ABRUPT:\n            return False",
-        "tests/node/watch/test_kills.py -k at_once",
+        "tests/node/watch/test_kills.py -k once",
     ),
     Mutant(
         LOSING,
