@@ -18,7 +18,7 @@ from tests.support.folders import write_folder
 from tests.support.live_files import dump_of, program
 
 pytestmark = pytest.mark.processes
-# Shifts an agent's clock, and lets it check its streams twice a second.
+# Shifts an agent's clock, lets it check its streams twice a second, and can delay its snapshots of one database.
 CLOCK = """
 import os, sys, time
 if "agent" in sys.orig_argv:
@@ -28,6 +28,12 @@ if "agent" in sys.orig_argv:
     time.time_ns = lambda: now_ns() + ahead * 10**9
     import node.streams.assembler as assembler
     assembler.SWEEP_SECONDS, assembler.HELD_SECONDS = 0.5, 0.25
+    from node.live.tracker import Tracker
+    def take(self, *arguments, take=Tracker.take):
+        while self._path.with_suffix(".delayed").exists():
+            time.sleep(0.05)
+        return take(self, *arguments)
+    Tracker.take = take
 """
 
 
@@ -64,9 +70,11 @@ def test_a_database_expires_only_when_it_is_unchanged_and_two_clocks_agree(tmp_p
 
             fleet.kill("a")
             busy.run(PLAY)  # while its agent is down
+            busy.path.with_suffix(".delayed").touch()
             restart_two_hours_later("a", "c")
             logged(fleet, "a", f"expired: {idle_name} has not changed")
             fleet.until(lambda: fleet.where("c", idle_name) is None, "the idle database expires", GENEROUS_SECONDS)
+            busy.path.with_suffix(".delayed").unlink()
             acknowledged(fleet)
             assert not [line for line in lines(fleet, "a") if f"expired: {NAME} has not changed" in line]
             assert dump_of(fetched(fleet, "c", NAME)) == busy.run("dump")
