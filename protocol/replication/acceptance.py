@@ -314,9 +314,9 @@ class Acceptance:
             self._on_protected(copy)
 
     def _on_protected(self, copy: Record) -> None:
-        """Log a new protected copy, and delete those that it displaces. A guest's copies stay until their end."""
+        """Log a new protected copy, and delete those that it displaces."""
         self.ctx.report("warning", "snapshot_protected", protected_copies.describe(copy))
-        for displaced in protected_copies.surplus(self.ctx, copy.conflict_of) if self.ctx.scope is None else ():
+        for displaced in protected_copies.surplus(self.ctx, copy.conflict_of):
             self.delete(0, displaced)
 
     def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None, copied: bool) -> None:

@@ -27,6 +27,7 @@ from protocol.replication.removals import removed_of
 from protocol.values import CONFLICT_OF, SPACE_MARK, Batch, Record, RecordKey, Rows, State
 
 WRITER_MS = 10_000  # by then, a writer that knows of the newer version has created its own conflict copy
+UNTIL = "protected_until"  # a meta field of a copy that is kept only for a time, in Unix ms (see protected_copies.py)
 LABELS_MAX = 9  # numbered labels per writer and name; further conflict copies are labelled by timestamp
 LACKING_MAX = 100_000  # missing conflict copies with a running timer; above this, the timers restart
 
@@ -157,7 +158,7 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        if record.conflict_of and record.origin == self.ctx.node:
+        if record.conflict_of and record.origin == self.ctx.node and UNTIL not in dict(record.meta):
             self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def complete(self, versions: Sequence[Record]) -> bool:

@@ -14,13 +14,12 @@ from protocol.clock import written_ms
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.context import Context
 from protocol.names import INDEX_KIND, NAME_BYTES_MAX, called, is_folder, name_apart
-from protocol.replication.conflicts import are_kept, continues, set_apart
+from protocol.replication.conflicts import UNTIL, are_kept, continues, set_apart
 from protocol.replication.removals import standing
 from protocol.replication.series import series_of
 from protocol.values import ROTATED_MARK, SNAPSHOT_MARK, Record, State, number_in
 
 LABEL = "shrank"
-UNTIL = "protected_until"  # a meta field of a copy, in Unix milliseconds
 USED = "used"  # a meta field of a database's version or snapshot: its bytes, without the free pages
 PROTECTED_MS = 7 * 24 * 3600 * 1000  # as for a run
 COPIES_MAX = 4  # per name, as for a run
@@ -98,6 +97,8 @@ def _is_covered(ctx: Context, record: Record) -> bool:
     """Whether a version is a directory or a database. The earlier checkpoints of a series are its history."""
     kind = ctx.kind(record.name)
     if kind is None or record.conflict_of or not are_kept(ctx, record.name):
+        return False
+    if ctx.scope is not None:  # a guest's copies would fill its quota, and it could not delete them to go on
         return False
     if not is_folder(record.name):
         return SNAPSHOT_MARK in record.meta

@@ -135,6 +135,7 @@ def test_the_four_largest_archives_before_a_loss_are_kept_under_other_names():
     bench = connected()
     copies = put_all(bench, folder_name(NAME), (100, 1, 500, 1, 400, 1, 300, 1, 200, 1, 150, 1))
     assert [copy.size for copy in copies] == [500, 400, 300, 200]
+    assert "set_apart" not in [report.event for report in only(bench.effects, f.Report)]
     assert not protected_copies.has_ended(copies[0], bench.now_ms + PROTECTED_MS - HOUR_MS)
     assert protected_copies.has_ended(copies[0], bench.now_ms + PROTECTED_MS)
 
