@@ -17,6 +17,7 @@ from pathlib import Path
 from protocol.clock import stamp_ms
 from protocol.composites import RETIRED
 from protocol.effects import Entry, Inline
+from protocol.holds import HELD
 from protocol.names import INDEX_KIND, OWN_FOLDER, PART_KIND, is_composite, is_folder
 from protocol.values import Place, Record
 from storage.archive.tree import read_tree
@@ -74,12 +75,12 @@ class OfflineDisk:
             self._damaged(error)
 
     def streams(self) -> list[Record]:
-        """Return all parts, indexes and retirements that the node knew, whether or not it stored their content."""
+        """Return all parts, indexes, retirements and holds that the node knew, even without their content."""
         known = {key: entry.record for key, entry in self._log.items() if is_composite(entry.record.name)}
         if self._manifest is None:
             return list(known.values())
         with suppress(sqlite3.Error):  # `held` reports the error
-            for kind in (PART_KIND, INDEX_KIND, RETIRED):
+            for kind in (PART_KIND, INDEX_KIND, RETIRED, HELD):
                 rows = self._manifest.execute(_BELOW, (f"{kind}/", f"{kind}0"))
                 known |= {record.key: record for record in map(record_of, rows)}
         return list(known.values())

@@ -15,9 +15,8 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import POLL_SECONDS, Buckets
-from protocol.composites import retired_epoch
 from protocol.effects import Exit, Report
-from protocol.names import called
+from protocol.names import RESERVED_KIND, called
 from protocol.values import Record, RecordKey
 
 if TYPE_CHECKING:
@@ -107,11 +106,11 @@ class FinalUploads:
             self._samples += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
 
     def _request_markers(self, machine_goes: bool) -> list[tuple[Uploads, Item]]:
-        """Have the streams that were deleted here marked as removed, or the next `adopt` would restore them."""
+        """Have this node's holds, leases and removal markers stored, because the next `adopt` needs them."""
         if not (machine_goes or self._context.core.backlog.is_alone):
             return []
         live = (uploads for uploads in self._buckets.each.values() if uploads.live)
-        return [(u, item) for u in live for item in self._stack.enter_context(u.asking(u.streams.own_deletions()))]
+        return [(u, item) for u in live for item in self._stack.enter_context(u.asking(u.streams.own_unsent()))]
 
     async def _await_markers(self, until: float, machine_goes: bool) -> None:
         """Wait briefly, and not after a failure: a missing marker loses no data.
@@ -143,7 +142,7 @@ class FinalUploads:
         for uploads in self._buckets.each.values():
             records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._is_current(uploads, r)}
             if all_live and uploads.live:
-                queued = (item.record for item in uploads.backlog.items.values() if not retired_epoch(item.record.name))
+                queued = (item.record for item in uploads.backlog.items.values() if item.record.kind != RESERVED_KIND)
                 records |= {record.key: record for record in queued if record.origin == self._context.node}
             unreplicated += [(uploads, record) for record in records.values()]
         return unreplicated

@@ -24,7 +24,6 @@ from node.backup.verified_cache import LAST, VerifiedCache
 from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnavailableError, BucketUnusableError
 from protocol.backoff import backoff
-from protocol.composites import retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
@@ -32,6 +31,7 @@ from protocol.fleet import LIVE, ExternalStorage
 from protocol.names import called, is_composite
 from protocol.placement import backup
 from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
+from protocol.streams.backup_controls import stream_described_by
 from protocol.values import NO_DIGEST, OPEN_MARK, Record, RecordKey, State
 from storage.errors import StoreError
 from storage.manifest.manifest import START
@@ -100,9 +100,9 @@ class Uploads:
         return self.path_of(Record(stream, 0, "", NO_DIGEST, NO_DIGEST, 0)) is not None
 
     def _is_of_stream(self, record: Record) -> bool:
-        """Whether this is a part, an index or a retirement of a stream that the bucket stores."""
-        if retired := retired_epoch(record.name):
-            return self.takes_stream(retired[0])
+        """Whether this is a part, an index or a control record of a stream that the bucket stores."""
+        if stream := stream_described_by(record):
+            return self.takes_stream(stream)
         return is_composite(record.name) and self.path_of(record) is not None
 
     def has(self, record: Record) -> bool:

@@ -52,6 +52,8 @@ class Backup:
     documents: tuple[Document, ...] = ()  # newest first
     parts: tuple[PartObject, ...] = ()
     has_unreadable: bool = False  # a document is damaged or in a later format, so its parts are unknown
+    controls: tuple[Record, ...] = ()  # see `backup_controls`
+    has_unreadable_control: bool = False  # it may hold any snapshot
 
     @property
     def complete(self) -> list[Document]:
@@ -126,14 +128,18 @@ def sole_descriptions(epochs: Epochs, staying: Iterable[Document], retired: Sequ
     return keys
 
 
-def surplus_documents(epochs: Epochs, backup: Backup, has_successor: bool = False) -> list[str]:
-    """Return the keys of the documents that are retired or contained in a newer one, and that no rule keeps."""
+def surplus_documents(
+    epochs: Epochs, backup: Backup, has_successor: bool = False, held: Collection[str] = ()
+) -> list[str]:
+    """Return the keys of the documents that are retired or contained in a newer one, and neither `held` nor kept."""
     newest = {document.key for document in last_resort(epochs, backup, has_successor)}
     staying: list[Document] = []
     retired: list[Document] = []
     contained: list[str] = []
     for document in backup.documents:
-        if document.key not in newest and (document.is_removed or is_retired(epochs, backup, document.index)):
+        if document.key in held:
+            staying.append(document)
+        elif document.key not in newest and (document.is_removed or is_retired(epochs, backup, document.index)):
             retired.append(document)
         elif is_contained(document, staying):
             contained.append(document.key)

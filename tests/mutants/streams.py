@@ -174,8 +174,16 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "deletes a backup's newest snapshot when it is retired",
         _BACKUP_RULES,
-        "if document.key not in newest and (",
-        "if (",
+        "elif document.key not in newest and (",
+        "elif (",
         _BACKUPS,
+    ),
+    Mutant(
+        LOSING,
+        "deletes a snapshot from a backup although a hold arrived after the plan",
+        _ARCHIVE,
+        "deleted = [key for key in documents if key not in held]",
+        "deleted = list(documents)",
+        "tests/node/backup/test_stream_holds.py",
     ),
 )

@@ -10,12 +10,16 @@ from node.agent.agent import Agent
 from node.api.handlers.backup import HINT
 from node.api.lookup import ask_core
 from node.backup.ssh_index import noted
+from node.backup.streams.archive import Inventory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
+from node.ipc.runs import RUNNING
 from protocol import events as e
-from protocol.composites import is_index, retired_epoch
+from protocol.composites import is_index
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
+from protocol.holds import hold_of
 from protocol.names import called, is_composite
+from protocol.streams.backup_controls import known_controls, leased_run, newest_controls, stream_described_by
 from protocol.transfers.adoption import Availability
 from protocol.values import NO_DIGEST, Record, State
 from protocol.wire.fields import WireError
@@ -31,7 +35,7 @@ class AdoptionHandler:
     agent: Agent
 
     async def adopt_records(self, records: list[Any], left_ms: int) -> list[JsonObject]:
-        """Record the parts whose content the fleet has, and retirements. Returns the standing of each record."""
+        """Record the parts whose content the fleet has, and control records. Returns the standing of each."""
         known = [_checked(noted(line) if isinstance(line, str) else None) for line in records]
         verdicts = [self._judge(record, left_ms) for record in known]
         await self._record([r for r, (standing, _) in zip(known, verdicts, strict=True) if standing == "recorded"])
@@ -40,7 +44,7 @@ class AdoptionHandler:
     def _judge(self, record: Record, left_ms: int) -> tuple[str, Reason]:
         core = self.agent.core
         if not is_composite(record.name):
-            return "recorded", NO_REASON
+            return "there" if self._displaces_writer(record) else "recorded", NO_REASON
         standing, _, why = core.adoption.judge(record, left_ms)
         if standing is Availability.MISSING and not core.ctx.knows_record(record) and core.adoption.has_content(record):
             return "recorded", NO_REASON
@@ -50,12 +54,21 @@ class AdoptionHandler:
                 return "retired", why
         return str(standing), why
 
+    def _displaces_writer(self, record: Record) -> bool:
+        """Whether this is a lease of a run that is live in this cluster. Its writer would stop."""
+        run = leased_run(record.name)
+        lease = None if run is None else self.agent.runs.lease(run)
+        return lease is not None and self.agent.runs.state(lease) == RUNNING
+
     async def _record(self, records: list[Record]) -> None:
         for first in range(0, len(records), RECORDS_AT_ONCE):
             await ask_core(self.agent, partial(e.AdoptRecords, records=tuple(records[first : first + RECORDS_AT_ONCE])))
 
     async def adopt_stream(self, name: str) -> JsonObject:
-        """Record the snapshots that this node's buckets have of a stream. No content is downloaded."""
+        """Record the snapshots that this node's buckets have of a stream. No content is downloaded.
+
+        The stream's holds and lease are copied in both directions.
+        """
         core = self.agent.core
         taking = [uploads for uploads in self.agent.external.buckets.each.values() if uploads.takes_stream(name)]
         if not taking:
@@ -64,20 +77,37 @@ class AdoptionHandler:
             why = f"this node has peers, which need copies of {name}; run `spore adopt {taking[0].storage.url}`"
             raise ApiError(why, EXIT_USAGE)
         indexes: list[Record] = []
+        unsafe: list[JsonObject] = []
         for uploads in taking:
             try:
                 snapshots = await uploads.streams.snapshots(name)
+                inventory = await uploads.streams.exchange_controls(name)
             except SporeError as error:
                 raise ApiError(reason_of(error)) from error
             ancestry = {record.key: record for each in snapshots for record in each.ancestry}
             records = {record.key: record for each in reversed(snapshots) for record in each.records}
             if any(called(record.name) != name for record in records.values()):
                 raise ApiError(f"{uploads.storage.url} has another stream in the place of {name}", code=Code.CONFLICT)
+            unsafe += self._unsafe_holds(name, inventory)
+            controls = newest_controls(inventory.controls.values())
+            # Holds come first, because a held snapshot may be retired.
+            await self._record([record for record in controls if not self._displaces_writer(record)])
             uploads.streams.adopted([*map(_checked, records.values())])  # first, so that no record looks lost
             await self._record([*map(_checked, ancestry.values()), *records.values()])
             indexes += [each.index for each in snapshots]
         kept = {index.key for index in indexes if not core.streams.retirements.covers(index)}
-        return {"found": bool(kept), "snapshots": len(kept)}
+        return {"found": bool(kept), "snapshots": len(kept), "unsafe_holds": unsafe}
+
+    def _unsafe_holds(self, stream: str, inventory: Inventory) -> list[JsonObject]:
+        """List this node's active holds whose snapshots the bucket may still lose."""
+        rows: list[JsonObject] = []
+        for record in known_controls(self.agent.core.streams, stream):
+            hold = hold_of(record)
+            if hold is None or record.origin != self.agent.node or not hold.is_active(self.agent.now_ms()):
+                continue
+            if why := inventory.why_not_held(record):
+                rows.append({"snapshot": str(hold.position), "why": why})
+        return rows
 
 
 def _checked(record: Record | None) -> Record:
@@ -85,7 +115,7 @@ def _checked(record: Record | None) -> Record:
     try:
         if record is None or record.state is not State.LIVE:
             raise WireError("it is malformed")
-        if not (is_composite(record.name) or (retired_epoch(record.name) and record.digest == NO_DIGEST)):
+        if not (is_composite(record.name) or (stream_described_by(record) and record.digest == NO_DIGEST)):
             raise WireError(f"{record.name} does not belong to a stream")
         return unpack_record(pack_record(record))
     except (WireError, ValueError, TypeError) as error:

@@ -2,7 +2,8 @@
 
 Several nodes may do this at once, and no store has a conditional delete. So a node that deletes parts first lists them
 in a marker, then lists the snapshots again, and spares the parts that those need. A node that adds a snapshot lists
-the markers and parts after it has written the document. One of the two therefore sees the other.
+the markers and parts after it has written the document. One of the two therefore sees the other. The same goes
+for documents and holds: the marker also lists the documents, and a node that adds a hold lists the markers afterwards.
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ import secrets
 import tarfile
 import time
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from node.backup.streams.layout import (
+    CONTROL,
+    CONTROLS,
     DELETING,
     DOCUMENT,
     DOCUMENT_BYTES_MAX,
@@ -24,12 +27,18 @@ from node.backup.streams.layout import (
     SNAPSHOTS,
     Snapshot,
     decode,
+    decode_control,
     digest_in,
+    encode_control,
+    folder_of,
     part_key,
     short_hash,
 )
 from node.backup.streams.targets import Readable, Target, Write
 from node.objectstore.values import BucketError, Info, InMemory, ObjectMissingError
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.holds import hold_of
+from protocol.streams import backup_controls
 from protocol.streams.backup_retention import Backup, Document, PartObject
 from protocol.values import Digest, Record
 
@@ -47,7 +56,9 @@ class Inventory:
     objects: Mapping[str, Info] = field(default_factory=dict)
     snapshots: Mapping[str, Snapshot] = field(default_factory=dict)  # by key, newest first
     unreadable: tuple[str, ...] = ()  # documents that are damaged or in a later format
-    doomed: frozenset[str] = frozenset()  # the parts that another node is deleting
+    doomed: frozenset[str] = frozenset()  # the documents and parts that another node is deleting
+    controls: Mapping[str, Record] = field(default_factory=dict)  # by key
+    unreadable_controls: tuple[str, ...] = ()
 
     def has(self, key: str, record: Record) -> bool:
         info = self.objects.get(key)
@@ -75,7 +86,8 @@ class Inventory:
             documents.append(Document(key, each.records, objects, *state))
         keys = (key for key in self.objects if key.startswith(PARTS))
         parts = tuple(PartObject(key, digest_in(key), self.objects[key].modified) for key in keys)
-        return Backup(tuple(documents), parts, has_unreadable=bool(self.unreadable))
+        controls = tuple(self.controls.values())
+        return Backup(tuple(documents), parts, bool(self.unreadable), controls, bool(self.unreadable_controls))
 
     @cached_property
     def _bundles(self) -> dict[Digest, str]:
@@ -86,6 +98,16 @@ class Inventory:
         """Return the key of an object that has a record's content."""
         key = part_key(record.digest)
         return key if self.has(key, record) else self._bundles.get(record.digest)
+
+    def why_not_held(self, record: Record) -> Reason:
+        """Return why the snapshot of a hold may still be deleted. The listing must be later than the hold's upload."""
+        hold = hold_of(record)
+        keys = [each.key for each in backup_controls.documents_of(self.backup, hold)] if hold else []
+        if not keys or record not in self.controls.values() or any(key not in self.complete for key in keys):
+            return Reason(Code.NOT_FOUND, "it has just been pruned; choose another one from --list")
+        if any(key in self.doomed or key not in self.verified for key in keys):
+            return Reason(Code.IN_PROGRESS, "another machine may be deleting it; run the command again")
+        return NO_REASON
 
     def is_removed(self, key: str) -> bool:
         """Whether a document is the last snapshot of a deleted stream."""
@@ -120,8 +142,24 @@ class StreamReader:
                     known |= {record.name: record for record in snapshot.records}
                 elif content is not None:
                     unreadable.append(key)
-        self.inventory = Inventory(objects, snapshots, tuple(unreadable), frozenset(doomed))
+        controls = self._read_controls(objects)
+        self.inventory = Inventory(objects, snapshots, tuple(unreadable), frozenset(doomed), *controls)
         return self.inventory
+
+    def _read_controls(self, objects: Mapping[str, Info]) -> tuple[dict[str, Record], tuple[str, ...]]:
+        """Return this stream's control records, and the keys that are damaged or were replaced since the listing."""
+        controls, unreadable = {}, []
+        for key in objects:
+            if not (key.startswith(CONTROLS) and key.endswith(CONTROL)):
+                continue
+            record = self.inventory.controls.get(key) or decode_control(key, self._content(objects[key]) or b"")
+            if record is None:
+                unreadable.append(key)
+                continue
+            stream = backup_controls.controlled_stream(record.name) or ""
+            if folder_of(stream) == self.folder and backup_controls.is_control_of(stream, record):
+                controls[key] = record
+        return controls, tuple(unreadable)
 
     def read(self, record: Record, write: Write) -> None:
         """Pass a part's or an index's bytes to `write`. The caller verifies them."""
@@ -184,21 +222,36 @@ class StreamArchive(StreamReader):
     def mark_removed(self, key: str) -> None:
         self.target.write(self.folder + key + REMOVED, InMemory(b""))
 
+    def add_controls(self, known: Iterable[Record]) -> None:
+        """Store those of a node's control records that the last survey lacks."""
+        for record in backup_controls.lacking_controls(self.inventory.backup, known):
+            key, content = encode_control(record)
+            self.target.write(self.folder + key, InMemory(content))
+            self.inventory = replace(self.inventory, controls={**self.inventory.controls, key: record})
+
     def prune(self, documents: Collection[str], parts: Collection[str]) -> None:
-        """Delete documents, and those of `parts` that no remaining document needs."""
-        objects = self.inventory.objects
-        void = [key for key in objects if key.startswith(DELETING) and is_void(key)]
-        self._delete([*documents, *void])
-        self._delete([key + REMOVED for key in documents if key + REMOVED in objects])
-        if not parts:
-            return
+        """Delete the `documents` that no stored hold keeps, and the `parts` that no remaining document needs."""
+        self._delete([key for key in self.inventory.objects if key.startswith(DELETING) and is_void(key)])
+        if documents or parts:
+            self._delete_marked(documents, parts)
+        surplus = backup_controls.surplus_controls(self.inventory.backup)
+        self._delete([key for key, record in self.inventory.controls.items() if record in surplus])
+
+    def _delete_marked(self, documents: Collection[str], parts: Collection[str]) -> None:
         until = time.monotonic() + DELETING_SECONDS
         marker = self._own_marker = self._own_marker or f"{DELETING}{int(time.time())}-{secrets.token_hex(8)}"
         if is_void(marker, DELETING_SECONDS):  # left by a failed attempt
             self._delete([marker])
             marker = self._own_marker = f"{DELETING}{int(time.time())}-{secrets.token_hex(8)}"
-        self.target.write(self.folder + marker, InMemory("\n".join(parts).encode()))
+        self.target.write(self.folder + marker, InMemory("\n".join([*documents, *parts]).encode()))
         inventory = self.survey()
+        held = backup_controls.held_documents(inventory.backup, (), int(time.time() * 1000))
+        deleted = [key for key in documents if key not in held]
+        if time.monotonic() < until:
+            self._delete(deleted)
+            self._delete([key + REMOVED for key in deleted if inventory.is_removed(key)])
+            remaining = {key: each for key, each in inventory.snapshots.items() if key not in deleted}
+            inventory = self.inventory = replace(inventory, snapshots=remaining)
         unneeded = [] if inventory.unreadable else sorted({*parts} - needed_by(inventory.snapshots.values()))
         while unneeded and time.monotonic() < until:
             self._delete(unneeded[:DELETED_AT_ONCE])

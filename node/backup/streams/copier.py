@@ -14,7 +14,7 @@ from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inv
 from node.backup.streams.layout import Snapshot, folder_of, part_key
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import Source
-from protocol.streams import backup_retention
+from protocol.streams import backup_controls, backup_retention
 from protocol.streams.save_retention import replaced_names
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
@@ -49,6 +49,7 @@ class StreamCopier:
 
         A snapshot whose content is out of reach is skipped, since it may have been retired meanwhile.
         """
+        await self._store_controls()
         epochs, done, whole = self._view.epochs(self.stream), 0, True
         known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
         for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
@@ -65,10 +66,15 @@ class StreamCopier:
                 tuple(records), bundles, planning.ancestry(self._view, self.stream, epochs, records[-1])
             )
             await self._in_thread(partial(self.archive.add_snapshot, snapshot))
+            await self._store_controls()
             self._uploaded.difference_update(map(snapshot.key_of, records))
             self.files, done = self.files + 1, done + 1
             stored()
         return whole
+
+    async def _store_controls(self) -> None:
+        if known := backup_controls.known_controls(self._view, self.stream):
+            await self._in_thread(partial(self.archive.add_controls, known))
 
     def _is_reachable(self, record: Record) -> bool:
         return self._view.is_reachable(record.digest)
@@ -109,12 +115,14 @@ class StreamCopier:
         Returns False if that mark must wait, because this node may still lack newer records of the stream.
         """
         epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
-        documents = backup_retention.surplus_documents(epochs, backup, has_successor)
+        known = backup_controls.known_controls(self._view, self.stream)
+        held = backup_controls.held_documents(backup, known, self._context.now_ms())
+        documents = backup_retention.surplus_documents(epochs, backup, has_successor, held)
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)
         for key in backup_retention.removed_documents(epochs, backup):
-            if key in documents:
+            if key in documents or key in held:
                 continue
             if self._context.core.anti_entropy.is_catching_up():
                 return False

@@ -14,11 +14,13 @@ from node.backup.ssh_index import note, noted
 from protocol.composites import is_index, needs_of, position_of, retired_epoch
 from protocol.names import called, is_composite
 from protocol.values import Digest, Record
+from protocol.wire.fields import WireError
+from protocol.wire.rows import pack_record, unpack_record
 
 STREAMS = ".spore/streams/"
 # In the order of a listing, which `archive` relies on.
-DELETING, PARTS, SNAPSHOTS = "deleting/", "parts/", "snapshots/"
-DOCUMENT, REMOVED = ".jsonl.gz", ".removed"
+CONTROLS, DELETING, PARTS, SNAPSHOTS = "controls/", "deleting/", "parts/", "snapshots/"
+CONTROL, DOCUMENT, REMOVED = ".json", ".jsonl.gz", ".removed"
 FORMAT = 1
 READABLE_CHARACTERS_MAX = 120  # of a stream's name in its key; the hash after it tells streams apart
 DOCUMENT_BYTES_MAX = 128 << 20  # uncompressed: 50,000 parts with the longest names
@@ -62,6 +64,23 @@ class Snapshot:
         head = json.dumps({"format": FORMAT, "stream": called(self.index.name), "bundles": bundles})
         text = "\n".join([head, *map(note, (*self.ancestry, *self.records)), ""]).encode()
         return f"{SNAPSHOTS}{self.index.hlc:016x}-{short_hash(text, 8)}{DOCUMENT}", gzip.compress(text, 1, mtime=0)
+
+
+def encode_control(record: Record) -> tuple[str, bytes]:
+    """Return the key and content of a control record's object. The key depends on the content."""
+    content = f"{note(record)}\n".encode()
+    return f"{CONTROLS}{short_hash(content)}{CONTROL}", content
+
+
+def decode_control(key: str, content: bytes) -> Record | None:
+    """Parse the object of a control record, or return None if it is damaged."""
+    if key != f"{CONTROLS}{short_hash(content)}{CONTROL}":
+        return None
+    try:
+        record = noted(content.decode())
+        return unpack_record(pack_record(record)) if record else None  # every peer must accept it
+    except (WireError, ValueError, TypeError, OverflowError, RecursionError):
+        return None
 
 
 def part_key(digest: Digest) -> str:

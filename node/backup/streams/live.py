@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 from node.backup.backlog import Backlog, Item
 from node.backup.sending import BucketIo
 from node.backup.streams import downloads, plain_files, planning
-from node.backup.streams.archive import BUNDLED_BYTES_MAX, StreamReader
+from node.backup.streams.archive import BUNDLED_BYTES_MAX, Inventory, StreamArchive, StreamReader
 from node.backup.streams.copier import StreamCopier
 from node.backup.streams.layout import Snapshot, folder_of
 from node.backup.uploaders import UploaderSet
@@ -25,12 +25,14 @@ from protocol.backoff import backoff
 from protocol.composites import is_index, position_of, retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
-from protocol.events import BackupLost, BackupVerified
+from protocol.events import AdoptRecords, BackupLost, BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.gossip.capabilities import STREAMS
+from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
+from protocol.streams.backup_controls import known_controls, newest_controls, stream_described_by
 from protocol.values import NodeId, Record, RecordKey
 from storage.errors import StoreError
 
@@ -81,6 +83,7 @@ class Tracked:
     changed: tuple[float, Record] | None = None  # the first change since the last pass began, and when
     asked: dict[RecordKey, Item] = field(default_factory=dict)
     retirements: set[RecordKey] = field(default_factory=set)  # those that the next pass applies
+    controls: set[RecordKey] = field(default_factory=set)  # the holds and leases that the next pass stores
     verified: set[RecordKey] | None = None  # None until the first pass
     loose: set[RecordKey] = field(default_factory=set)  # stored, but not part of a complete snapshot
     paced_until: float = 0.0
@@ -109,16 +112,19 @@ class BucketStreams:
                 group.create_task(self._follow(await self._starting.get()))
 
     def note(self, record: Record, item: Item | None = None) -> None:
-        """Schedule a pass for a part, an index or a retirement. With `item`, start it at once and resolve the item."""
-        retired = retired_epoch(record.name)
-        name = retired[0] if retired else called(record.name)
-        own_part = record.origin == self._context.node and not (retired or is_index(record.name))
+        """Schedule a pass for any record of a stream. With `item`, start it at once and resolve the item."""
+        described = stream_described_by(record)
+        name = described or called(record.name)
+        own_part = record.origin == self._context.node and not (described or is_index(record.name))
         if item is None and own_part and record.size <= BUNDLED_BYTES_MAX:
             return  # its index follows
         tracked = self._streams[name] = self._streams.pop(name) if name in self._streams else Tracked(name)
         tracked.changed = tracked.changed or (time.monotonic(), record)
-        if retired:
+        if retired_epoch(record.name):
             tracked.retirements.add(record.key)
+        elif described:
+            tracked.controls.add(record.key)
+            tracked.paced_until = 0.0  # these are rare, and the machine may be about to disappear
         elif tracked.newest is None or record.order > tracked.newest.order:
             tracked.newest = record
         if tracked.verified and not self._uploads.cache.has(self._uploads.key, record.key):
@@ -138,9 +144,10 @@ class BucketStreams:
         """Return, for each stream that awaits or runs a pass, the size of its newest record."""
         return [each.newest.size if each.newest else 0 for each in self._streams.values() if each.running]
 
-    def own_deletions(self) -> list[Record]:
-        """Return this node's retirements of the deleted streams that may lack their removal markers."""
-        keys = (key for each in self._streams.values() if self._is_deleted(each) for key in each.retirements)
+    def own_unsent(self) -> list[Record]:
+        """Return this node's holds and leases that await a pass, and its retirements of streams that it has deleted."""
+        keys = [key for each in self._streams.values() if self._is_deleted(each) for key in each.retirements]
+        keys += [key for each in self._streams.values() for key in each.controls]
         own = (key for key in keys if key.origin == self._context.node)
         return [*filter(None, map(self._context.manifest.record, own))]
 
@@ -160,7 +167,7 @@ class BucketStreams:
             await self._uploads.usable.wait()
             step = await self._turn(tracked)
             if step is Step.FORGET:
-                tracked.changed, tracked.retirements = None, set()
+                tracked.changed, tracked.retirements, tracked.controls = None, set(), set()
                 break
             changed, tracked.changed = tracked.changed, None
             try:
@@ -216,7 +223,7 @@ class BucketStreams:
     def _uploaders(self, stream: str, record: Record) -> list[NodeId]:
         context, features_of = self._context, self._context.core.capabilities.features_of
         able = [u for u in self._uploads.uploader_set.able if u.node == context.node or STREAMS in features_of(u.node)]
-        around = None if retired_epoch(record.name) else context.core.backlog.pool_of(record)
+        around = None if stream_described_by(record) else context.core.backlog.pool_of(record)
         holders = [candidate.node for candidate in around.candidates[: around.copies]] if around else []
         return backup.stream_uploaders(able, stream, record.origin, holders)
 
@@ -246,11 +253,13 @@ class BucketStreams:
             self._context, tracked.name, sending.target, sending.run
         )
         asked, retirements = list(tracked.asked.values()), set(tracked.retirements)
+        controls = set(tracked.controls)
         inventory = await copier.survey()
+        await self._adopt_holds(inventory)
         self._reconcile(tracked, asked)
         stored = [each.index.order for each in inventory.verified.values()]
-        has_first = not retired_epoch(first.name) and bool(stored) and first.order <= max(stored)
-        if step is Step.LOOK and has_first and not self._is_deleted(tracked):
+        has_first = not stream_described_by(first) and bool(stored) and first.order <= max(stored)
+        if step is Step.LOOK and has_first and not (controls or self._is_deleted(tracked)):
             tracked.retirements -= retirements
             return True
         if uploads.live and tracked.newest is not None and plain_files.is_large(tracked.newest):
@@ -263,25 +272,36 @@ class BucketStreams:
         finally:
             self.busy -= 1
             uploads.count(copier.files - files, copier.size_bytes - size_bytes)
-        for item in (item for item in asked if not (item.url or item.replaced or retired_epoch(item.record.name))):
+        for item in (item for item in asked if not (item.url or item.replaced or stream_described_by(item.record))):
             item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
         if not await copier.prune():
             return False
         tracked.retirements -= retirements
-        for key in retirements:
+        tracked.controls -= controls
+        for key in retirements | controls:
             uploads.cache.add(uploads.key, key)
-        for item in (item for item in asked if retired_epoch(item.record.name)):
+        for item in (item for item in asked if stream_described_by(item.record)):
             self._resolve(tracked, item)
         if not finished and copier.files > files:  # there was progress, so the next pass needs no backoff
             tracked.changed = tracked.changed or (time.monotonic(), first)
         return finished or copier.files > files
+
+    async def _adopt_holds(self, inventory: Inventory) -> None:
+        """Learn the holds that other machines have stored. A node with peers learns holds from those."""
+        core = self._context.core
+        if not core.backlog.is_alone:
+            return
+        holds = [record for record in newest_controls(inventory.controls.values()) if held_snapshot(record.name)]
+        unknown = [record for record in holds if not core.ctx.knows_record(record)]
+        if unknown:
+            await self._context.ask(partial(AdoptRecords, records=tuple(unknown)))
 
     async def _store_loose(self, tracked: Tracked, copier: StreamCopier, asked: list[Item]) -> None:
         """Upload records that belong to no complete snapshot: those asked for, and large parts ahead of their index."""
         view, backlog = self._context.core.streams, self._context.core.backlog
         epochs = view.epochs(tracked.name)
         described = {r.key for records in planning.lacking(epochs, copier.archive.inventory, bool) for r in records}
-        items = [item for item in asked if not (item.url or item.replaced or retired_epoch(item.record.name))]
+        items = [item for item in asked if not (item.url or item.replaced or stream_described_by(item.record))]
         items = [item for item in items if item.record.key not in described and backlog.has_bytes(item.record.digest)]
         await copier.store([item.record for item in items], bundle=False)
         for item in items:
@@ -311,7 +331,7 @@ class BucketStreams:
         self._verify(sorted(verified - (before or set())))
         tracked.verified = verified
         tracked.loose = {key for key in tracked.loose if key in kept and inventory.locate(kept[key])} - verified
-        for item in (item for item in asked if not retired_epoch(item.record.name)):
+        for item in (item for item in asked if not stream_described_by(item.record)):
             item.replaced = item.record.key not in kept
             if item.replaced or item.record.key in verified:
                 self._resolve(tracked, item)
@@ -381,6 +401,19 @@ class BucketStreams:
             text = f"the newest snapshot of {stream} in {url} is damaged or incomplete; an older one is used"
             self._context.report(Report("warning", "external_missing", text))
         return [inventory.complete[key] for key in usable]
+
+    async def exchange_controls(self, stream: str) -> Inventory:
+        """Store the control records that the bucket lacks, and return a listing from after that. Raises BucketError."""
+        sending = self._uploads.sending
+        await sending.open()
+        archive = StreamArchive(sending.target, folder_of(stream))
+        if (reader := self._readers.get(stream)) is not None:
+            archive.inventory = reader.inventory  # its documents need not be read again
+        before: Inventory = await sending.run(archive.survey)
+        await sending.run(partial(archive.add_controls, known_controls(self._context.core.streams, stream)))
+        if archive.inventory is not before:
+            await sending.run(archive.survey)
+        return archive.inventory
 
     def adopted(self, records: list[Record]) -> None:
         """Note that the bucket has these records, which were just added to the manifest."""

@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from node.backup.objects import Keys
 from node.backup.ssh_copy import Item, SshBackup
-from node.backup.streams.layout import DELETING, PARTS, SNAPSHOTS
+from node.backup.streams.layout import CONTROLS, DELETING, PARTS, SNAPSHOTS
 from node.objectstore.values import ANYTHING, Info, Source
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import NO_DIGEST, Record
@@ -101,7 +101,7 @@ class SshTarget:
 
     def objects(self, prefix: str) -> Iterator[Info]:
         listing = f"{INCOMING}list-{os.urandom(8).hex()}"  # a command's output is limited in size
-        folders = " ".join(shlex.quote(prefix + folder) for folder in (DELETING, PARTS, SNAPSHOTS))
+        folders = " ".join(shlex.quote(prefix + folder) for folder in (CONTROLS, DELETING, PARTS, SNAPSHOTS))
         find = f"find {folders} -type f -exec wc -c {{}} + > {listing}"
         self._copy.run(f"mkdir -p {INCOMING} {folders} && find {INCOMING} -type f -mtime +1 -delete && {find}")
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from node.backup.ssh_index import note
@@ -10,14 +11,17 @@ from node.backup.streams.archive import StreamReader
 from node.backup.streams.layout import STREAMS, short_hash
 from node.backup.streams.plain_files import is_large
 from node.backup.streams.targets import Readable, Write
+from node.ipc.errors import AgentResponseError
 from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError
 from node.workflows.adopt.submit import PAGE_BYTES, Attempt, Content, Delivery, StreamedContent, UnreadableSourceError
 from node.workflows.errors import row_code
 from protocol.composites import Numbers, is_index, needs_of, position_of, retired_epoch
 from protocol.errors import NO_REASON, Code, Reason
+from protocol.holds import held_snapshot
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
+from protocol.streams.backup_controls import newest_controls
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
@@ -41,8 +45,10 @@ class StreamAdoption:
         self._recorded = False  # records were added without content
 
     def run(self, ancestry: Sequence[Record], groups: Sequence[Group]) -> None:
-        """Import the groups, which are ordered newest first, and the retirements in `ancestry`."""
-        self._judge(ancestry)
+        """Import the groups, which are ordered newest first, and the control records in `ancestry`."""
+        with suppress(AgentResponseError):  # an older agent knows no holds
+            self._judge([record for record in ancestry if not retired_epoch(record.name)])
+        self._judge([record for record in ancestry if retired_epoch(record.name)])
         may_revive = True
         for group in groups:
             self._import(group)
@@ -122,11 +128,11 @@ def _in_new_epoch(group: Group) -> list[Record]:
 
 
 def streams_in(records: Iterable[Record]) -> Iterator[tuple[list[Record], list[Group]]]:
-    """Sort a disk's records into streams. Yields the retirements and the groups of each."""
+    """Sort a disk's records into streams. Yields the retirements and holds, and the groups of each."""
     retirements: dict[str, list[Record]] = {}
     streams: dict[str, dict[str, dict[int, Record]]] = {}
     for record in records:
-        if retired := retired_epoch(record.name):
+        if retired := retired_epoch(record.name) or held_snapshot(record.name):
             retirements.setdefault(retired[0], []).append(record)
         elif is_composite(record.name):
             epoch, number = position_of(record.name)
@@ -174,6 +180,7 @@ def adopt_streams(
             errors.append(f"the newest snapshot in {folder} is incomplete, damaged or in a later format; {then}")
         if snapshots:
             ancestry = list({record.key: record for each in snapshots for record in each.ancestry}.values())
+            ancestry += newest_controls(inventory.controls.values())
             StreamAdoption(delivery, _contents_in(reader, progress)).run(ancestry, [each.records for each in snapshots])
         delivery.gone += bool(inventory.snapshots) and not listed
     return newest, errors

@@ -12,8 +12,8 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from typing import Any
 from node.config import ConfigError, load_fleet
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import CommandError
-from node.ipc.runs import RUNNING
+from node.ipc.runs import INTERRUPTED, RUNNING, STOPPED
 from node.objectstore.locations import Location, settings_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info, ObjectConflictError
@@ -43,21 +43,28 @@ DISK_LIMITS = {"max_disk_usage_percent": 99, "min_free_disk_percent": 1}  # the 
 def private_node(data: Path, location: Location, run: str) -> Path:
     """Prepare the data directory of the node that stores one run in a bucket, with a free port unless it is running."""
     directory = data / "runs" / f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}"
+    prepare_node(directory, location, uploads=True)
+    return directory
+
+
+def prepare_node(directory: Path, location: Location, uploads: bool) -> None:
+    """Write the hosts file and identity of a node whose only storage is a bucket. Without `uploads`, it only reads."""
     with usage_errors(IdentityError, ConfigError, writing=directory):
         make_node_folder(directory)
         if is_locked(directory):
-            return directory
+            return
         # Each machine's records need an origin of their own.
         node = next(iter(load_fleet(directory).hosts)) if has_identity(directory) else f"run-{secrets.token_hex(4)}"
-        storage = {"url": str(location), "schedule": "live", **settings_of(location)}
+        storage = {"url": str(location), **settings_of(location)} | ({"schedule": "live"} if uploads else {})
         routing = {"allowed_external_storage": [storage], "bandwidth_limit": "none", **DISK_LIMITS}
         with socket.create_server(("127.0.0.1", 0)) as probe:  # an agent must listen, although it has no peer
             hosts = {node: {"listen": f"127.0.0.1:{probe.getsockname()[1]}", "issuer": True}}
+        if not uploads:
+            routing["exclude_from_sync"] = [node]  # such a node runs no scheduled backup
         text = json.dumps({"cluster": CLUSTER, "sync_routing": routing, "hosts": hosts}, indent=2)
         replace_file(directory / HOSTS_FILE, text.encode(), mode=0o644)
         if not has_identity(directory):
             init_identity(directory, CLUSTER, node, now=time.time())
-    return directory
 
 
 class BucketLease:
@@ -66,7 +73,7 @@ class BucketLease:
     def __init__(self, location: Location, run: str, say: Callable[[str], None]) -> None:
         self._bucket, self._key = open_bucket(location), location.key(f".spore/runs/{run}.json")
         self._run, self._say = run, say
-        self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0}
+        self._own = {"token": secrets.token_hex(8), "node": socket.gethostname(), "beat": 0, "holds": 1}
         self._ended, self._writing = threading.Event(), threading.Lock()
         self.state = ""  # as `read` last found it
 
@@ -84,8 +91,7 @@ class BucketLease:
         """Take the lease, unless its writer is still beating. Raises CommandError if it is."""
         info, lease = self.read()
         seen, until = lease, time.monotonic() + SILENT_SECONDS
-        written = lease.get("time")
-        if self.state == RUNNING and not (isinstance(written, float) and time.time() - written > STALE_SECONDS):
+        if _may_be_live(lease):
             self._say(f"checking for {SILENT_SECONDS:g} s that {self._run} is no longer live on {lease.get('node')}")
             while seen == lease and time.monotonic() < until:
                 time.sleep(POLL_SECONDS)
@@ -97,6 +103,31 @@ class BucketLease:
         writer = self.read()[1].get("node")
         message = f"the run {self._run} is live on {writer}; stop it there first, or use another --name"
         raise CommandError(message, code=Code.CONFLICT)
+
+    def require_holds(self) -> None:
+        """Raise CommandError if the run may have a live writer whose release ignores holds."""
+        lease = self.read()[1]
+        if _may_be_live(lease) and not lease.get("holds"):
+            message = f"the run {self._run} is live on {lease.get('node')}, whose spore ignores holds; upgrade it there"
+            raise CommandError(message, code=Code.UNSUPPORTED_REQUEST)
+
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Hold the lease for a rollback, after which the run is stopped. After an error, its state is as before."""
+        before = self.read()[1]
+        self.acquire()
+        taken_by: list[str] = []
+        self.keep(taken_by.append)
+        try:
+            yield
+        except BaseException:
+            state = before.get("state", STOPPED)
+            self.release(INTERRUPTED if state == RUNNING else state, before.get("exit", 0))
+            raise
+        self.release(STOPPED, 0)
+        if taken_by:
+            message = f"{taken_by[0]} has started the run {self._run} meanwhile; stop it there, and try again"
+            raise CommandError(message, code=Code.CONFLICT)
 
     def keep(self, on_taken: Callable[[str], None]) -> None:
         """Renew the lease in a thread until `release`."""
@@ -130,3 +161,9 @@ class BucketLease:
         self._own["beat"] = secrets.randbits(32)
         content = json.dumps({**self._own, "state": state, "time": time.time(), **more})
         self._bucket.put(self._key, content.encode(), replaces)
+
+
+def _may_be_live(lease: dict[str, Any]) -> bool:
+    written = lease.get("time")
+    is_stale = isinstance(written, float) and time.time() - written > STALE_SECONDS
+    return lease.get("state") == RUNNING and not is_stale

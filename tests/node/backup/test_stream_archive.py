@@ -108,6 +108,8 @@ def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:
 def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(catching_up: bool) -> None:
     stored(target := Memory(), NEW)
     context = Mock()
+    context.core.streams.ctx.catalog.below.return_value = []
+    context.core.streams.ctx.current.return_value = None
     context.core.streams.epochs.return_value = epochs(retirement=Retirement(5, through=4))
     context.core.anti_entropy.is_catching_up.return_value = catching_up
     copier = StreamCopier(context, STREAM, target, asyncio.to_thread)

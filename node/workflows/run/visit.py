@@ -1,0 +1,90 @@
+"""`spore restore --to`: a temporary node that knows a run from its bucket, for the duration of one command.
+
+The node never runs a scheduled backup, so it prunes nothing while the run may be live on another machine. It uploads
+only holds and the result of a rollback.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from node.host.atomic_files import make_node_folder
+from node.ipc import runs
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.objectstore.configured import location_of
+from node.objectstore.locations import Location
+from node.objectstore.values import BucketError
+from node.workflows.adopt import adopt_stream
+from node.workflows.background import ensure_agent
+from node.workflows.errors import row_code, usage_errors
+from node.workflows.lifecycle import stop_agent
+from node.workflows.run.bucket import POLL_SECONDS, BucketLease, prepare_node
+from protocol.errors import Code
+from protocol.streams.summary import short_name, stream_of
+
+DELETION_SECONDS = 150.0  # for another node to finish the deletion that it has announced
+
+
+@contextmanager
+def visiting(
+    data: Path, url: str, name: str, say: Callable[[str], None], *, holds: bool = False, rolls_back: bool = False
+) -> Iterator[Path]:
+    """Yield the data directory of a started node that has adopted a run. Raises CommandError.
+
+    A caller that `holds` or releases a snapshot, or `rolls_back`, has succeeded only once the context has ended: its
+    records are then in the bucket.
+    """
+    run = runs.require_run_name(short_name(name))
+    with usage_errors(ValueError):
+        location = location_of(url, data)
+    try:
+        with ExitStack() as stack:
+            lease = BucketLease(location, run, say)
+            lease.read()  # fail now if the bucket or the credentials are wrong
+            if holds:
+                lease.require_holds()
+            if rolls_back and lease.state:
+                stack.enter_context(lease.borrowed())
+            directory = stack.enter_context(_temporary_node(data, location, run))
+            if not adopt_stream(directory, stream_of(run)):
+                raise CommandError(f"{url} has no snapshot of {run}; check the name and the URL", code=Code.NOT_FOUND)
+            yield directory
+            if holds or rolls_back:
+                _store_controls(directory, run)
+    except BucketError as error:
+        raise CommandError(str(error), code=error.code) from error
+
+
+@contextmanager
+def _temporary_node(data: Path, location: Location, run: str) -> Iterator[Path]:
+    with usage_errors(writing=data):
+        make_node_folder(data / "runs")
+        directory = Path(tempfile.mkdtemp(prefix=f".{run[:20]}-", dir=data / "runs"))
+    try:
+        prepare_node(directory, location, uploads=False)
+        ensure_agent(directory)
+        yield directory
+    finally:
+        with suppress(CommandError):
+            stop_agent(directory, now=True)
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def _store_controls(directory: Path, run: str) -> None:
+    """Store the node's holds and lease, and wait until no deletion can miss the holds."""
+    until = time.monotonic() + DELETION_SECONDS
+    while True:
+        with Client(directory) as client:
+            unsafe = client.ask("adopt_stream", name=stream_of(run))["unsafe_holds"]
+        if not unsafe:
+            return
+        code = row_code(unsafe[0], Code.NOT_FOUND)
+        if code is not Code.IN_PROGRESS or time.monotonic() > until:
+            raise CommandError(f"snapshot {unsafe[0]['snapshot']} of {run} is not held: {unsafe[0]['why']}", code=code)
+        time.sleep(POLL_SECONDS)

@@ -1,0 +1,92 @@
+"""Decides which control records a backup stores beside a stream's snapshots: its holds, and the lease of its run.
+
+With them, a node that has only the backup keeps the same snapshots, and chooses the same current one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from protocol.composites import position_of, retired_epoch
+from protocol.holds import HELD, HOLDS_MAX, Hold, held_snapshot, hold_of
+from protocol.streams.backup_retention import Backup, Document
+from protocol.streams.leases import LEASES
+from protocol.streams.summary import short_name, stream_of
+from protocol.streams.view import StreamView
+from protocol.values import NO_DIGEST, Record, State
+
+
+def leased_run(name: str) -> str | None:
+    """Return the run in the name of its lease, or None for any other name, such as that of a host's seat."""
+    run = name.removeprefix(LEASES)
+    return run if name.startswith(LEASES) and "/" not in run else None
+
+
+def controlled_stream(name: str) -> str | None:
+    """Return the stream in the name of a hold or a run's lease, or None for any other name."""
+    if (held := held_snapshot(name)) is not None:
+        return held[0]
+    run = leased_run(name)
+    return None if run is None else stream_of(run)
+
+
+def stream_described_by(record: Record) -> str | None:
+    """Return the stream of a retirement, a hold or a run's lease, or None for any other record."""
+    retired = retired_epoch(record.name)
+    return retired[0] if retired else controlled_stream(record.name)
+
+
+def is_control_of(stream: str, record: Record) -> bool:
+    return record.state is State.LIVE and record.digest == NO_DIGEST and controlled_stream(record.name) == stream
+
+
+def known_controls(view: StreamView, stream: str) -> list[Record]:
+    """Return the current control records of a stream in this node's manifest."""
+    names = [record.name for record in view.ctx.catalog.below(f"{HELD}/{stream}", HOLDS_MAX)]
+    names.append(LEASES + short_name(stream))
+    current = filter(None, map(view.ctx.current, dict.fromkeys(names)))
+    return [record for record in current if is_control_of(stream, record)]
+
+
+def newest_controls(records: Iterable[Record]) -> list[Record]:
+    """Return the newest record of each name."""
+    return list({record.name: record for record in sorted(records, key=lambda record: record.order)}.values())
+
+
+def documents_of(backup: Backup, hold: Hold) -> list[Document]:
+    """Return the documents that keep a held snapshot: the oldest complete one that has it, or all of a save."""
+    in_epoch = [each for each in backup.documents if position_of(each.index.name).epoch == hold.position.epoch]
+    if hold.needs is None:
+        return in_epoch
+    having = [each for each in in_epoch if hold.position in (position_of(record.name) for record in each.records)]
+    return [each for each in having if each.is_complete][-1:] or having
+
+
+def held_documents(backup: Backup, known: Iterable[Record], now_ms: int) -> set[str]:
+    """Return the keys of the documents that a hold keeps, be it `known` to this node or only in the backup."""
+    if backup.has_unreadable_control:
+        return {document.key for document in backup.documents}
+    holds = filter(None, map(hold_of, newest_controls([*backup.controls, *known])))
+    return {document.key for hold in holds if hold.is_active(now_ms) for document in documents_of(backup, hold)}
+
+
+def lacking_controls(backup: Backup, known: Iterable[Record]) -> list[Record]:
+    """Return the `known` records to upload."""
+    wanted = _wanted(backup, [*backup.controls, *known])
+    return [record for record in wanted if record not in backup.controls]
+
+
+def surplus_controls(backup: Backup) -> list[Record]:
+    """Return the stored records to delete."""
+    wanted = _wanted(backup, backup.controls)
+    return [record for record in backup.controls if record not in wanted]
+
+
+def _wanted(backup: Backup, records: Iterable[Record]) -> list[Record]:
+    """A hold is stored for as long as its snapshot is. So is its release, which an older record must not undo."""
+    wanted = []
+    for record in newest_controls(records):
+        hold = hold_of(record)
+        if hold is None or backup.has_unreadable or documents_of(backup, hold):
+            wanted.append(record)
+    return wanted
