@@ -132,14 +132,14 @@ def surplus_documents(
     epochs: Epochs, backup: Backup, has_successor: bool = False, held: Collection[str] = ()
 ) -> list[str]:
     """Return the keys of the documents that are retired or contained in a newer one, and neither `held` nor kept."""
-    newest = {document.key for document in last_resort(epochs, backup, has_successor)}
+    newest_keys = {document.key for document in last_resort(epochs, backup, has_successor)}
     staying: list[Document] = []
     retired: list[Document] = []
     contained: list[str] = []
     for document in backup.documents:
         if document.key in held:
             staying.append(document)
-        elif document.key not in newest and (document.is_removed or is_retired(epochs, backup, document.index)):
+        elif document.key not in newest_keys and (document.is_removed or is_retired(epochs, backup, document.index)):
             retired.append(document)
         elif is_contained(document, staying):
             contained.append(document.key)

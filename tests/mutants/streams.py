@@ -174,7 +174,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "deletes a backup's newest snapshot when it is retired",
         _BACKUP_RULES,
-        "elif document.key not in newest and (",
+        "elif document.key not in newest_keys and (",
         "elif (",
         _BACKUPS,
     ),
