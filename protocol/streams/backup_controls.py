@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from protocol.composites import position_of, retired_epoch
 from protocol.holds import HELD, HOLDS_MAX, Hold, held_snapshot, hold_of
 from protocol.streams.backup_retention import Backup, Document
-from protocol.streams.leases import LEASES
-from protocol.streams.summary import short_name, stream_of
+from protocol.streams.leases import LEASES, lease_of
+from protocol.streams.summary import Summary, short_name, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import NO_DIGEST, Record, State
 
@@ -68,6 +68,20 @@ def held_documents(backup: Backup, known: Iterable[Record], now_ms: int) -> set[
         return {document.key for document in backup.documents}
     holds = filter(None, map(hold_of, newest_controls([*backup.controls, *known])))
     return {document.key for hold in holds if hold.is_active(now_ms) for document in documents_of(backup, hold)}
+
+
+def result_documents(backup: Backup) -> set[str]:
+    """Return the key of the document that the stored lease makes the current one, until a later one outranks it.
+
+    After a rollback it is not the newest document, and a node that has missed the rollback may retire it.
+    """
+    stored = [record for record in newest_controls(backup.controls) if leased_run(record.name)]
+    lease = lease_of(stored[0]) if stored else None
+    if lease is None or lease.result is None:
+        return set()
+    if any(Summary.of(document.index).generation > lease.result.generation for document in backup.verified):
+        return set()
+    return {each.key for each in backup.verified if position_of(each.index.name) == lease.result.position}
 
 
 def lacking_controls(backup: Backup, known: Iterable[Record]) -> list[Record]:

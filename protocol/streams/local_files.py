@@ -47,7 +47,7 @@ class Directory:
 
     attempt: Attempt | None = None
     continues: bool = False  # it wrote the snapshot, or was restored from it or from a descendant
-    is_superseded: bool = False  # it had the run before another directory continued it
+    is_superseded: bool = False  # it had the run before another directory continued it, or before a rollback
 
 
 @dataclass(frozen=True, slots=True)

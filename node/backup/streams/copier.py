@@ -117,7 +117,8 @@ class StreamCopier:
         epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
         known = backup_controls.known_controls(self._view, self.stream)
         held = backup_controls.held_documents(backup, known, self._context.now_ms())
-        documents = backup_retention.surplus_documents(epochs, backup, has_successor, held)
+        kept = held | backup_controls.result_documents(backup)
+        documents = backup_retention.surplus_documents(epochs, backup, has_successor, kept)
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)

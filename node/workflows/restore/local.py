@@ -33,10 +33,11 @@ class LocalData:
     ) -> LocalData:
         """`rows` describes the snapshot of `source`, followed by the earlier ones."""
         inode = source.continuing_directories.get(root)
+        is_superseded = root in source.superseded_directories
         directory = Directory(
             attempt=last_attempt(source.directory, source.name, root),
-            continues=inode in (0, os.stat(root).st_ino),
-            is_superseded=root in source.superseded_directories,
+            continues=inode in (0, os.stat(root).st_ino) and not is_superseded,
+            is_superseded=is_superseded,
         )
         row, *earlier = rows
         snapshot = Snapshot(

@@ -115,6 +115,9 @@ class BucketLease:
     def borrowed(self) -> Iterator[None]:
         """Hold the lease for a rollback, after which the run is stopped. After an error, its state is as before."""
         before = self.read()[1]
+        if not before:
+            message = f"`spore run --to` has stored no run {self._run} there; check the name and the URL"
+            raise CommandError(message, code=Code.NOT_FOUND)
         self.acquire()
         taken_by: list[str] = []
         self.keep(taken_by.append)

@@ -6,6 +6,7 @@ only holds and the result of a rollback.
 
 from __future__ import annotations
 
+import secrets
 import shutil
 import tempfile
 import time
@@ -49,11 +50,13 @@ def visiting(
             lease.read()  # fail now if the bucket or the credentials are wrong
             if holds:
                 lease.require_holds()
-            if rolls_back and lease.state:
+            if rolls_back:
                 stack.enter_context(lease.borrowed())
             directory = stack.enter_context(_temporary_node(data, location, run))
             if not adopt_stream(directory, stream_of(run)):
                 raise CommandError(f"{url} has no snapshot of {run}; check the name and the URL", code=Code.NOT_FOUND)
+            if rolls_back:
+                _ensure_lease(directory, run)
             yield directory
             if holds or rolls_back:
                 _store_controls(directory, run)
@@ -74,6 +77,15 @@ def _temporary_node(data: Path, location: Location, run: str) -> Iterator[Path]:
         with suppress(CommandError):
             stop_agent(directory, now=True)
         shutil.rmtree(directory, ignore_errors=True)
+
+
+def _ensure_lease(directory: Path, run: str) -> None:
+    """Give the node a lease record of the run, which an older release did not store in the bucket."""
+    with Client(directory) as client:
+        if not client.ask("run_state", run=run, timeout_seconds=POLL_SECONDS)["state"]:
+            token = secrets.token_hex(8)
+            client.ask("run_begin", run=run, token=token)
+            client.ask("run_end", run=run, token=token, state=runs.STOPPED, exit_code=0)
 
 
 def _store_controls(directory: Path, run: str) -> None:

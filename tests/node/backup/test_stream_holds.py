@@ -9,12 +9,14 @@ from dataclasses import replace
 import pytest
 
 from node.backup.streams.archive import StreamArchive
-from node.backup.streams.layout import CONTROL, CONTROLS, decode_control, encode_control, short_hash
+from node.backup.streams.layout import CONTROL, CONTROLS, Snapshot, decode_control, encode_control, short_hash
 from protocol.errors import Code
 from protocol.holds import Cause, Hold
 from protocol.streams import holding
+from protocol.streams.backup_controls import result_documents
+from protocol.streams.leases import LEASES, Lease, Result
 from protocol.values import NO_DIGEST, Record
-from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, Memory, epochs, pruned, stored
+from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, Memory, epochs, pruned, snapshot, stored
 
 HOLD = holding.user_hold(OLD.index, "paper")
 OLD_IS_RETIRED = epochs(NEW, retirement=BY_WRITER)
@@ -69,6 +71,16 @@ def test_a_hold_that_arrives_after_the_deleter_has_listed_is_not_called_safe() -
     assert pruned(writer, OLD_IS_RETIRED) == ONLY_NEW
     assert answers == [Code.IN_PROGRESS]
     assert add(target, record_of(HOLD)) is Code.NOT_FOUND
+
+
+def test_the_snapshot_of_a_rollback_stays_until_a_later_attempt_has_saved() -> None:
+    lease = Lease("stopped", "token", result=Result(HOLD.position, above=7))
+    archive = stored(target := Memory(), OLD, NEW)
+    add(target, Record(f"{LEASES}run7", 1_000, "laptop", NO_DIGEST, NO_DIGEST, 0, meta=lease.meta()))
+    assert result_documents(archive.survey().backup) == {OLD.encode()[0]}
+    index = snapshot(5).index
+    stored(target, Snapshot((replace(index, meta=(*index.meta, ("generation", 1 << 20))),)))
+    assert result_documents(archive.survey().backup) == set()
 
 
 def test_a_damaged_control_record_stops_all_deletion() -> None:

@@ -1,0 +1,138 @@
+"""The history of a run that only a bucket has: protections, holds and rollbacks, each from another machine."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.ipc.client import Client
+from tests.e2e.test_stream_backups import adopted, keys_of
+from tests.support.agents import running
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.paths import ROOT
+from tests.support.rented import SECONDS_MAX, SPORE, Machine
+
+pytestmark = pytest.mark.system
+
+# Ignores its checkpoint, saves each step that is written to the file `next`, and keeps only the last save.
+TRAINER = """
+import os, pathlib, sys, time, zipfile
+out = pathlib.Path(sys.argv[1])
+order = out.parent / "next"
+print("resumes from", os.path.basename(os.environ.get("SPORE_RESUME_FROM", "nothing")), flush=True)
+while True:
+    while not order.exists():
+        time.sleep(0.01)
+    step = order.read_text()
+    order.unlink()
+    if step == "end":
+        sys.exit(3)
+    old = list(out.glob("step-*.pt"))
+    with zipfile.ZipFile(out / f"step-{step}.pt", "w") as file:
+        file.writestr("data.pkl", os.urandom(1000))
+    for path in old:
+        path.unlink()
+    print("saved", step, flush=True)
+"""
+
+
+class Run:
+    """The run `solo` on one machine."""
+
+    def __init__(self, machine: Machine, url: str) -> None:
+        self.machine, self.url = machine, url
+
+    def start(self) -> str:
+        """Return the checkpoint that the trainer is given."""
+        self.machine.start("solo", [sys.executable, "-c", TRAINER, self.machine.outputs], "--to", self.url)
+        return self.machine.heard(r"resumes from (\S+)\n")[1]
+
+    def save(self, *steps: int) -> None:
+        """Save each step, and wait until the bucket has it."""
+        (node,) = (self.machine.data / "runs").glob("solo-*")
+        for step in steps:
+            self._order(str(step))
+            self.machine.heard(f"saved {step}\n")
+            with Client(node) as client:
+                assert client.ask("snapshot", name="solo", timeout_seconds=SECONDS_MAX)["durable"]
+
+    def end(self) -> None:
+        self._order("end")
+        assert self.machine.wait() == 3, self.machine.said()
+
+    def _order(self, text: str) -> None:
+        (self.machine.disk / "next").write_text(text)
+        (self.machine.disk / "next").rename(self.machine.outputs.parent / "next")
+
+    def restore(self, *words: object, code: int = 0) -> str:
+        command = [*SPORE, "restore", "solo", *map(str, words), "--to", self.url]
+        done = subprocess.run(command, env=self.machine.env, cwd=ROOT, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    def listed(self) -> list[dict[str, Any]]:
+        return list(json.loads(self.restore("--list", "--json")))
+
+
+def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(store: Store, tmp_path: Path) -> None:
+    url = f"{store.new_bucket()}/runs"
+    with Machine(tmp_path / "1", store.env) as machine:
+        first = Run(machine, url)
+        first.start()
+        first.save(800)
+        first.end()
+    with Machine(tmp_path / "2", store.env) as two, Machine(tmp_path / "3", store.env) as three:
+        second, third = Run(two, url), Run(three, url)
+        assert second.start() == "step-800.pt"
+        assert f"was last written in {first.machine.outputs}" in two.said()
+        second.save(*range(1, 6))
+        objects = len(keys_of(store, url))
+        second.save(*range(6, 11), 900)
+        words = shlex.split(two.heard(r"use: (spore restore .*)\n")[1])
+        good = words[words.index("--rollback") + 1]
+        assert "is live on" in third.restore("--rollback", good, code=1)
+        second.end()
+        assert len(keys_of(store, url)) <= objects + 6  # a few snapshots await the next upload's pruning
+
+        assert third.start() == "step-900.pt"
+        third.save(901, 902, 903, 904)
+        third.end()
+        third.restore(tmp_path / "good", "--snapshot", good)
+        assert [path.name for path in (tmp_path / "good").iterdir()] == ["step-800.pt"]
+        third.restore("--rollback", good)
+        for run in (third, second):  # both have later checkpoints on their disks
+            assert run.start() == "step-800.pt"
+            run.end()
+            assert [path.name for path in run.machine.outputs.glob("*.pt")] == ["step-800.pt"]
+        assert not list((three.data / "runs").glob(".*"))
+
+
+def test_another_machine_holds_a_snapshot_of_a_live_run(store: Store, tmp_path: Path) -> None:
+    url = f"{store.new_bucket()}/runs"
+    with Machine(tmp_path / "gpu", store.env) as gpu, Machine(tmp_path / "laptop", store.env) as laptop:
+        writer, reader = Run(gpu, url), Run(laptop, url)
+        assert "has no snapshot of solo" in reader.restore("--list", code=1)
+        writer.start()
+        writer.save(1, 2)
+        held = json.loads(reader.restore("--hold", "paper", "--json"))["snapshot"]
+        writer.save(*range(3, 10))
+        (row,) = (row for row in reader.listed() if row["snapshot"] == held)
+        assert (row["checkpoint"], bool(re.search("paper", row["kept"]))) == ("step-2.pt", True)
+
+        with running({"x": {}, "y": {}}, env=store.env, min_copies=1) as fleet, pytest.MonkeyPatch.context() as patch:
+            for name, value in store.env.items():
+                patch.setenv(name, value)
+            adopted(fleet, "x", url)
+            assert any("paper" in row["kept"] for row in fleet.ask("x", "snapshots", name="solo"))
+
+        reader.restore("--release", "paper")
+        writer.save(10, 11, 12)
+        writer.end()
+        assert held not in [row["snapshot"] for row in reader.listed()]
