@@ -80,6 +80,10 @@ class Machine:
     def run(self, name: str, command: Sequence[object], *options: object) -> int:
         return self.start(name, command, *options).wait()
 
+    def spore(self, *words: object) -> int:
+        """Run another command on this machine. Its output is appended to that of the last run."""
+        return self._spawn([*SPORE, *map(str, words)], self._log).wait(SECONDS_MAX)
+
     def wait(self) -> int:
         return self.process.wait(SECONDS_MAX)
 

@@ -1,0 +1,156 @@
+"""A run's good checkpoint survives its own trainer, on real agents."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import signal
+import sys
+import zipfile
+from collections.abc import Iterator
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client
+from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.rented import KEEPERS, Machine, token_of
+
+# Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
+TRAINER = """
+import os, sys, time, zipfile
+from node.ipc.client import Client
+from pathlib import Path
+folder, name = Path(sys.argv[1]), sys.argv[2]
+saves, size = map(int, (folder.parent / "plan").read_text().split())
+step = int(zipfile.ZipFile(folder / "ckpt.pt").read("step")) if (folder.parent / "resume").exists() else 0
+print("begins at", step, flush=True)
+for step in range(step + 1, step + saves + 1):
+    with zipfile.ZipFile(folder / "ckpt.pt", "w") as file:
+        file.writestr("step", str(step))
+        file.writestr("weights", os.urandom(size))
+    with Client(Path(os.environ["SPORE_DIR"])) as client:
+        assert client.ask("snapshot", name=name, timeout_seconds=120)["durable"]
+sys.exit(3)
+"""
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running(KEEPERS) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def machine(fleet, tmp_path_factory) -> Iterator[Machine]:
+    with Machine(tmp_path_factory.mktemp("machine") / "disk").join(token_of(fleet), "gpu") as joined:
+        yield joined
+
+
+def train(machine, name, saves, *options, resume=False, size=1_000):
+    project = machine.outputs.parent
+    (project / "plan").write_text(f"{saves} {size}")
+    (project / "resume").unlink(missing_ok=True)
+    if resume:
+        (project / "resume").touch()
+    assert machine.run(name, [sys.executable, "-c", TRAINER, machine.outputs, name], *options) == 3, machine.said()
+    return machine.said()
+
+
+def in_directory(machine, name):
+    machine.outputs = machine.disk / name / "outputs"
+    machine.outputs.parent.mkdir()
+
+
+def listed(machine, name):
+    with Client(machine.data) as client:
+        return client.ask("snapshots", name=name)
+
+
+def known_everywhere(fleet, machine, name):
+    ids = [row["snapshot"] for row in listed(machine, name)]
+
+    def is_known():
+        return all([row["snapshot"] for row in fleet.ask(node, "snapshots", name=name)] == ids for node in KEEPERS)
+
+    fleet.until(is_known, "the keepers list the same snapshots", GENEROUS_SECONDS)
+
+
+def step_in(folder):
+    return int(zipfile.ZipFile(folder / "ckpt.pt").read("step"))
+
+
+def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(fleet, machine):
+    in_directory(machine, "zero")
+    assert "warning" not in train(machine, "zero", 6)
+    assert "warning" not in train(machine, "zero", 2, resume=True)
+    before = listed(machine, "zero")
+    train(machine, "zero", 0)
+    assert listed(machine, "zero") == before  # an unchanged directory gives no snapshot
+
+    said = train(machine, "zero", 5)
+    assert "saved without reading the restored checkpoint" in said
+    (command,) = re.findall(r"stop this run and use: (.*)", said)
+    (row,) = (row for row in listed(machine, "zero") if row["rule"] == "protected")
+    assert (row["snapshot"], round((row["kept_until"] - row["time"]) / 86_400)) == (before[0]["snapshot"], 7)
+    known_everywhere(fleet, machine, "zero")
+    assert row["snapshot"] in fleet.spore("keeper-1", "restore", "zero", "--list").stdout
+
+    assert machine.spore(*shlex.split(command)[1:]) == 0, machine.said()
+    assert step_in(machine.outputs) == 8
+    assert "begins at 8\n" in train(machine, "zero", 1, resume=True)
+    log = (machine.data / "agent.log").read_text()
+    assert "snapshot_protected" in log
+    assert "snapshot_retired" in log
+
+
+def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(fleet, machine, tmp_path):
+    in_directory(machine, "held")
+    train(machine, "held", 2, "--keep-last", 1)
+    known_everywhere(fleet, machine, "held")
+    held = json.loads(fleet.spore("keeper-2", "restore", "held", "--hold", "paper", "--json").stdout)["snapshot"]
+    train(machine, "held", 3, resume=True)
+    assert [row["hold"] for row in listed(machine, "held")] == ["", "paper"]
+    fleet.spore("keeper-1", "restore", "held", str(tmp_path / "then"), "--snapshot", held)
+    assert step_in(tmp_path / "then") == 2
+    fleet.spore("keeper-1", "restore", "held", "--release", "paper")
+    train(machine, "held", 1, resume=True)
+    assert len(listed(machine, "held")) == 1
+
+
+def test_a_name_is_not_taken_silently(fleet, machine, tmp_path):
+    in_directory(machine, "alice")
+    alice = machine.outputs
+    machine.start("shared", ["sh", "-c", "echo alice >$0/result; echo started; exec sleep 600", alice]).heard("started")
+    machine.until(lambda: any(row["files"] and row["durable"] for row in listed(machine, "shared")), "it is durable")
+    known_everywhere(fleet, machine, "shared")
+    copy = tmp_path / "copy"
+    fleet.spore("keeper-1", "restore", "shared", str(copy))
+    refused = fleet.spore("keeper-1", "watch", str(copy), "--name", "shared", check=False)
+    assert (refused.returncode, "is live on gpu" in refused.stderr) == (1, True)
+    assert fleet.ask("keeper-1", "watch", path=str(copy))["name"] == "copy"
+    fleet.ask("keeper-1", "unwatch", name="copy")
+    assert (
+        "is live on gpu"
+        in fleet.spore(
+            "keeper-1", "restore", "shared", "--rollback", listed(machine, "shared")[0]["snapshot"], check=False
+        ).stderr
+    )
+    machine.process.send_signal(signal.SIGTERM)
+    assert machine.wait() == 75
+
+    in_directory(machine, "bob")
+    said = train(machine, "shared", 2, "--keep-last", 1)
+    assert f"shared was last written in {alice} on gpu, with another command line (sh" in said
+    assert [row["path"] for row in listed(machine, "shared") if row["rule"] == "protected"] == [str(alice)]
+
+
+def test_old_history_makes_room_for_the_newest_save(tmp_path):
+    with (
+        running(KEEPERS, max_bytes=7_500_000) as small,
+        Machine(tmp_path / "disk").join(token_of(small), "gpu") as machine,
+    ):
+        train(machine, "large", 4, size=2_000_000)
+        assert [row["save"] for row in listed(machine, "large") if row["checkpoint"]] == [4, 3, 2]
+        assert "no space for the newest save" in (machine.data / "agent.log").read_text()

@@ -1,0 +1,283 @@
+"""The history of a run in one core: what stays, for how long, and which snapshot is current."""
+
+from dataclasses import replace
+from random import Random
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from protocol.composites import Numbers, Position, Retirement, position_of, retirement_name
+from protocol.events import Declare
+from protocol.holds import HELD, Cause, Hold, hold_of
+from protocol.streams import holding, leases, making_space, order, pruning, upkeep
+from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
+from protocol.streams.leases import Lease
+from protocol.streams.reasons import reasons_for
+from protocol.streams.regressions import cause_between, saved_lower_step
+from protocol.streams.summary import Summary
+from protocol.streams.watch_retention import KEEP_LAST, Suspect, WatchPolicy
+from protocol.streams.writer import EpochWriter
+from tests.protocol.core.test_streams import STREAM, Writing
+from tests.support.cores import digest, record
+
+
+class Run(Writing):
+    """A writer that describes and prunes its snapshots as a watch does. Each checkpoint is one part."""
+
+    def __init__(self, keep_last=0):
+        super().__init__()
+        self.summary = Summary("w", "w", 1, "hash train", keep_last=keep_last)
+        self.number, self.part = 0, None
+
+    def snapshot(self, durable=True, **changes):
+        self.summary = replace(self.summary, **changes)
+        self.number += 2
+        if "save" in changes:
+            self.part = self.number
+            part = self.add(self.part)
+            if durable:
+                self.replicate(part)
+        needs = [digest(self.part)] if self.part else []
+        for event in self.writer.prepare(needs):
+            self.replicate(self.post(event))
+        index = self.post(self.writer.index(*self.content(self.number + 1), needs, self.summary.meta()))
+        self.writer.committed(index)
+        if durable:
+            self.replicate(index)
+        self.prune()
+        return index
+
+    def train(self, *steps, every_ms=0, durable=True):
+        for step in steps:
+            self.bench.now_ms += every_ms
+            count = self.summary.save + 1
+            index = self.snapshot(durable, save=count, change=count, step=step, checkpoint=f"step-{step}.pt")
+        return index
+
+    def policy(self, suspects=()):
+        history = order.history_of(self.view, self.writer.head)
+        return WatchPolicy(self.view, STREAM, history, self.summary.keep_last, suspects), history
+
+    def prune(self):
+        branches = upkeep.abandoned(self.view, STREAM, self.policy()[1])
+        self.apply(self.policy(upkeep.suspects_among(self.view, branches))[0].decisions())
+        policy, history = self.policy()
+        self.apply(self.writer.prune(policy))
+        surplus = upkeep.surplus_among(self.view, history[0], branches, policy(history))
+        self.apply(pruning.retire_snapshots(self.view, STREAM, surplus, history[0]))
+
+    def move_to(self, index):
+        """End the attempt, and begin one that continues a snapshot."""
+        self.apply(self.writer.prune(self.policy()[0], ended=True))
+        self.writer = EpochWriter(self.view, STREAM, Random(self.number), index)
+        generation = order.next_generation(self.view, STREAM)
+        self.summary = replace(Summary.of(index), generation=generation, save=self.summary.save)
+
+    def end_with(self, index):
+        lease = Lease("finished", "t", 0, result=order.result_for(self.view, STREAM, index))
+        self.post(leases.written(self.view.ctx, "run7", lease, starts_term=True))
+
+    def summaries(self):
+        return [Summary.of(index) for index in order.snapshots_of(self.view, STREAM)]
+
+    def steps(self):
+        return sorted({summary.step for summary in self.summaries()})
+
+    def reason(self, index):
+        return reasons_for(self.view, STREAM)[index.key][0]
+
+
+def test_the_last_saves_stay_however_many_logs_change_after_them():
+    run = Run(keep_last=2)
+    run.train(1, 2, 3)
+    for _ in range(6):
+        run.snapshot()
+    assert run.steps() == [2, 3]
+
+
+def test_changes_of_logs_do_not_displace_the_last_changes_of_other_files():
+    run = Run(keep_last=2)
+    for change in (1, 2, 3, 3, 3, 3, 3):
+        run.snapshot(change=change)
+    assert {summary.change for summary in run.summaries()} == {2, 3}
+
+
+def test_the_snapshot_before_a_lower_step_stays_for_seven_days_and_is_protected_once():
+    run = Run(keep_last=1)
+    best = run.train(700, 800)
+    run.train(100, 200, 300, every_ms=2 * DAY_MS)
+    assert run.steps() == [300, 800]
+    assert (run.reason(best).rule, run.reason(best).hold.cause) == (Rule.PROTECTED, Cause.STEP_FELL)
+    run.train(400, every_ms=2 * DAY_MS)
+    assert run.steps() == [400, 800]
+    run.train(500, every_ms=2 * DAY_MS)
+    assert run.steps() == [500]
+
+
+def test_a_crash_loop_keeps_the_protected_snapshots_with_the_most_progress():
+    run = Run(keep_last=1)
+    for peak in (100, 800, 300, 700, 600, 500, 20, 20, 20):
+        run.train(peak, 1)
+    assert run.steps() == [1, 500, 600, 700, 800]
+
+
+def test_a_save_that_never_gets_its_copies_leaves_the_durable_one_protected():
+    run = Run(keep_last=1)
+    run.train(700)
+    run.train(800, durable=False)
+    run.train(1, 2, 3)
+    assert run.steps() == [3, 700, 800]
+
+
+def test_a_regression_that_only_the_writer_sees_is_recorded():
+    run = Run(keep_last=1)
+    run.train(5)
+    run.apply(run.policy([Suspect(run.policy()[1], Cause.NOT_RESUMED)])[0].decisions())
+    run.train(6, 7)
+    assert run.steps() == [5, 7]
+
+
+def test_a_save_an_hour_older_and_one_a_day_older_stay_within_the_bound():
+    run, minutes = Run(), 20
+    for step in range(1, 3 * 72):
+        run.train(step, every_ms=minutes * 60_000)
+        ages_ms = [(step - kept) * minutes * 60_000 for kept in run.steps()]
+        assert len(ages_ms) <= KEEP_LAST + EXTRA_MAX
+        if step > 73:
+            assert any(HOUR_MS <= age <= 2 * HOUR_MS for age in ages_ms)
+            assert any(DAY_MS <= age <= 2 * DAY_MS for age in ages_ms)
+
+
+def test_the_state_before_a_slow_mass_deletion_stays_although_files_are_saved_again():
+    run = Run(keep_last=1)
+    for change, files in enumerate((*range(100, 0, -5), *range(1, 20)), 1):
+        run.snapshot(change=change, files=files, loose=files, size=files)
+    assert max(summary.files for summary in run.summaries()) == 100
+
+
+def test_a_partial_snapshot_does_not_replace_the_last_complete_one():
+    run = Run(keep_last=1)
+    for change in range(1, 6):
+        run.snapshot(change=change, partial=int(change > 1))
+    assert [summary.partial for summary in run.summaries()] == [1, 0]
+
+
+def test_ordinary_training_is_no_regression():
+    two = Summary(checkpoint="step-2.pt", step=2, files=4, loose=2, size=2_001, save_size=1_000)
+    assert cause_between(two, replace(two, files=3, size=1_000)) is None  # rotation
+    assert cause_between(two, replace(two, checkpoint="ema-1.pt", step=1)) is None
+    assert cause_between(two, replace(two, files=3, loose=1)) is None  # a lock file
+    assert cause_between(replace(two, size=6_000), replace(two, size=2_000)) is Cause.SHRANK
+    assert cause_between(two, replace(two, checkpoint="", step=-1)) is Cause.SHRANK
+    assert saved_lower_step({"step-170.pt": 1}, {"step-170.pt": 1, "step-10.pt": 2})
+    assert not saved_lower_step({"step-170.pt": 1, "step-10.pt": 2}, {"step-170.pt": 1, "step-20.pt": 3})
+
+
+def test_a_hold_overrides_the_retirement_of_a_writer_that_does_not_know_it():
+    run = Run(keep_last=1)
+    held = run.train(1)
+    hold = holding.user_hold(held, "paper")
+    run.post(holding.declared(hold))
+    run.train(2, 3, every_ms=30 * DAY_MS)
+    newest = position_of(run.writer.head.name)
+    unaware = Retirement(newest.number + 1, Numbers.of([newest.number - 1, newest.number]))
+    run.apply([Declare(0, retirement_name(STREAM, newest.epoch), unaware.meta())])
+    assert (run.steps(), len(run.view.whole(held)), run.reason(held).reason) == ([1, 3], 2, "held as paper")
+    run.apply([holding.released(hold)])
+    assert len(run.contents()) == 2
+
+
+def test_after_a_rollback_the_run_continues_there_and_the_abandoned_end_is_protected():
+    run = Run(keep_last=1)
+    good = run.train(800)
+    bad = run.train(10, 20, 30)
+    run.end_with(good)
+    assert order.snapshots_of(run.view, STREAM)[0] == good
+    run.move_to(good)
+    later = run.train(810, 820)
+    assert order.snapshots_of(run.view, STREAM)[0] == later
+    assert (run.steps(), run.reason(bad).hold.cause) == ([30, 800, 820], Cause.ABANDONED)
+
+
+def test_the_result_outranks_a_copy_that_was_watched_meanwhile_but_not_an_older_release_that_continues_it():
+    run = Run()
+    early, final = run.train(2), run.train(8)
+    run.end_with(final)
+    for parent, is_current in ((early, False), (final, True)):
+        run.writer = EpochWriter(run.view, STREAM, Random(run.number), parent)
+        index = run.snapshot(save=run.number, command="", generation=2)
+        assert order.snapshots_of(run.view, STREAM)[0] == (index if is_current else final)
+
+
+def test_a_node_that_is_cut_off_never_outranks_a_later_term():
+    run = Run()
+    ctx = run.view.ctx
+    first = run.post(leases.written(ctx, "run7", Lease("running", "a"), starts_term=True))
+    successor = replace(first, hlc=first.hlc + leases.TERM, origin="gamma", meta=Lease("running", "b").meta())
+    for _ in range(5):
+        run.bench.now_ms += HOUR_MS
+        run.post(leases.written(ctx, "run7", Lease("running", "again")))
+    run.bench.told("gamma", successor)
+    assert leases.current_lease(ctx, "run7").token == "b"
+
+
+def test_history_gives_way_oldest_first_but_not_what_must_stay():
+    run = Run()
+    run.train(800, 5, 1)
+    run.post(holding.declared(holding.user_hold(run.train(2), "keep")))
+    run.train(3, 4, 6)
+    run.train(7, durable=False)
+    shortage, gone = making_space.Shortage(frozenset({"gamma"}), over_quota=False), []
+    policy, history = run.policy()
+    kept = policy.explain(history)
+    while sacrifice := making_space.sacrifice_for(run.view, history, kept, shortage):
+        gone += [Summary.of(index).step for index in sacrifice.snapshots]
+        history = [index for index in history if index not in sacrifice.snapshots]
+        kept = [each for each in kept if each.index not in sacrifice.snapshots]
+    assert gone == [3, 4, 5]
+    assert [Summary.of(index).step for index in history] == [7, 6, 2, 800]
+
+
+def test_no_history_gives_way_to_a_log_or_where_it_frees_nothing():
+    run = Run()
+    run.train(1, 2, 3)
+    run.snapshot(durable=False)
+    policy, history = run.policy()
+    assert not making_space.sacrifice_for(
+        run.view, history, policy.explain(history), making_space.Shortage(frozenset(), True)
+    )
+    run.train(4, durable=False)
+    policy, history = run.policy()
+    elsewhere = making_space.Shortage(frozenset({"zeta"}), over_quota=False)
+    assert not making_space.sacrifice_for(run.view, history, policy.explain(history), elsewhere)
+
+
+def test_any_member_ends_the_history_of_a_finished_run_after_a_week():
+    run = Run()
+    run.train(800, 1, 2, 3, 4, 5)
+    run.apply(run.writer.prune(run.policy()[0], ended=True))
+    for days, steps in ((2, [3, 4, 5, 800]), (6, [3, 4, 5])):
+        run.bench.tick(days * DAY_MS)
+        run.bench.compares("gamma", "delta")
+        run.apply(upkeep.tidy(run.view, STREAM))
+        assert run.steps() == steps
+
+
+@settings(derandomize=True, max_examples=100, deadline=None)
+@given(
+    st.none() | st.sets(st.integers(0, 2**32 - 1), max_size=9).map(Numbers.of),
+    st.sampled_from(["", "paper-v1"]),
+    st.integers(1, 2**50),
+    st.booleans(),
+)
+def test_a_hold_survives_its_record(needs, label, until_ms, released):
+    terms = (label, "", 0) if label else ("", Cause.SHRANK, until_ms)
+    hold = Hold("watch/a/b", Position("0" * 16, 7), needs, *terms, released, "beta")
+    assert hold_of(record(hold.name, 0, meta=hold.meta())) == hold
+
+
+@settings(derandomize=True, max_examples=100, deadline=None)
+@given(st.dictionaries(st.sampled_from(["label", "needs", "until", "cause", "epoch"]), st.text() | st.integers()))
+def test_a_malformed_hold_still_keeps_its_snapshot(fields):
+    hold = hold_of(record(f"{HELD}/{STREAM}/{Position('0' * 16, 7)}-user", 0, meta=tuple(fields.items())))
+    assert (hold.is_active(2**60), hold.keeps(7), hold.label.isprintable()) == (True, True, True)
