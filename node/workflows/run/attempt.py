@@ -152,6 +152,8 @@ class _Attempt:
             say(f"{why}, so the command was not started; run the same line on another machine")
             return EXIT_PREEMPTED
         variables = self._variables(start)
+        if self._watching:  # last, because this process has read the checkpoints too
+            self._ask_if_supported("run_started", name=self._watch_name)
         self._others.start(variables)
         with self._starting():
             ending = self._supervisor.run(options.command, _inherited() | variables, self._requested)
@@ -294,7 +296,6 @@ class _Attempt:
             self._hear(lease.run)(news)
         self._ask("watch", **place, **terms, **shared)
         self._watching = True
-        self._ask_if_supported("run_started", name=self._watch_name)
 
     def _variables(self, start: Start) -> dict[str, str]:
         path = start.checkpoint
