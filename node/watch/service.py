@@ -268,8 +268,10 @@ class Watches:
         return order.highest_generation(view, name) < registration.generation
 
     def superseded(self, name: str, index: Record) -> list[str]:
-        """Return the directories here that had a stream before the directory of this snapshot continued it."""
-        generation, ours = Summary.of(index).generation, (r for r in self._registrations if r.name == short_name(name))
+        """Return the directories here that had a stream before another continued it, or before a rollback."""
+        result = order.result_of(self._context.core.streams, name)
+        generation = max(Summary.of(index).generation, result.above if result else 0)
+        ours = (r for r in self._registrations if r.name == short_name(name))
         return [path for path, last in {r.path: r.generation for r in ours}.items() if last < generation]
 
     def continuing(self, name: str, index: Record) -> dict[str, int]:

@@ -1,7 +1,9 @@
 """`spore restore`: recreate a watched directory from a snapshot."""
 
 import time
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +34,7 @@ NAMED_MAX = 3
 @click.option("--rollback", metavar="ID", help="Make a run continue from this snapshot; with PATH, restore it too.")
 @click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
 @click.option("--release", metavar="LABEL", help="End a hold.")
+@click.option("--to", metavar="URL", help="Use the run that `spore run --to` stored in this bucket.")
 def restore(
     watched: str,
     path: Path | None,
@@ -43,6 +46,7 @@ def restore(
     rollback: str | None,
     hold: str | None,
     release: str | None,
+    to: str | None,
     directory: Path,
     as_json: bool,
 ) -> None:
@@ -53,22 +57,38 @@ def restore(
     """
     choice = Choice(parse_moment(at), node, snapshot)
     _check_options(path, choice, listing, rollback, hold, release)
+    node_of = partial(_node_of, directory, to, watched)
     if listing:
-        _print_snapshots(ask(directory, "snapshots", name=watched), as_json)
+        with node_of() as data:
+            _print_snapshots(ask(data, "snapshots", name=watched), as_json)
     elif hold is not None:
-        _hold(directory, watched, hold, choice, as_json)
+        with node_of(holds=True) as data:
+            facts = _hold(data, watched, hold, choice)
+        _print_hold(facts, as_json)
     elif release is not None:
-        facts = ask(directory, "release", name=watched, label=release)
+        with node_of(holds=True) as data:
+            facts = ask(data, "release", name=watched, label=release)
         print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
     elif rollback is None:
-        _restore(directory, watched, path or Path(Path(watched).name), choice, keep_extra, as_json)
+        with node_of() as data:
+            _restore(data, watched, path or Path(Path(watched).name), choice, keep_extra, as_json)
     else:
-        facts = ask(directory, "rollback", name=watched, snapshot=rollback)
-        if path is not None:
-            _restore(directory, watched, path, Choice(), keep_extra, as_json)
+        with node_of(rolls_back=True) as data:
+            facts = ask(data, "rollback", name=watched, snapshot=rollback)
+            if path is not None:
+                _restore(data, watched, path, Choice(), keep_extra, as_json)
         if path is None or not as_json:
             start = plain(facts["checkpoint"] or f"snapshot {facts['snapshot']}")
             print_result(facts, as_json, f"the next attempt of {plain(facts['name'])} continues from {start}")
+
+
+def _node_of(directory: Path, to: str | None, name: str, **purpose: bool) -> AbstractContextManager[Path]:
+    """Yield the data directory of the node to ask. A change to a run in a bucket is done once the context has ended."""
+    if to is None:
+        return nullcontext(directory)
+    from node.workflows.run.visit import visiting
+
+    return visiting(directory, to, name, lambda message: click.echo(f"spore: {plain(message)}", err=True), **purpose)
 
 
 class Choice(NamedTuple):
@@ -92,13 +112,16 @@ def _check_options(
         raise CommandError("--snapshot names one snapshot; leave --at and --from out", EXIT_USAGE)
 
 
-def _hold(directory: Path, name: str, label: str, choice: Choice, as_json: bool) -> None:
+def _hold(directory: Path, name: str, label: str, choice: Choice) -> dict[str, Any]:
     from node.workflows.restore.workflow import matching
 
     snapshot = choice.snapshot
     if choice.at is not None or choice.node:
         snapshot = matching(name, ask(directory, "snapshots", name=name), choice.at, choice.node)[0]["snapshot"]
-    facts = ask(directory, "hold", name=name, label=label, snapshot=snapshot)
+    return dict(ask(directory, "hold", name=name, label=label, snapshot=snapshot))
+
+
+def _print_hold(facts: dict[str, Any], as_json: bool) -> None:
     print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is held as {facts['label']}")
     if not facts["confirmed"]:
         message = "too few nodes answer, so the hold has no effect on the others until they do; see `spore peers`"

@@ -131,6 +131,7 @@ class _Attempt:
             self._lock_folder()
         self._others.gather(options.hosts_seconds)
         self._find_agent()
+        self._adopt()
         resumption = Resumption(self._directory, self._name, self._folder, options.wait_seconds, options.force, say)
         known = resumption.state()
         state = self._bucket.state if self._bucket else known["state"]
@@ -138,8 +139,8 @@ class _Attempt:
         if not options.launch.host:
             self._name_owner(resumption)
         if state == runs.FINISHED and not options.again and (self._bucket or resumption.exists()):
-            fetch = "" if self._bucket else f"`spore restore {self._name}` fetches its files, and "
-            say(f"{self._name} has finished; {fetch}--again runs the command again")
+            fetch = f"spore restore {self._name}" + f" --to {options.to}" * bool(options.to)
+            say(f"{self._name} has finished; `{fetch}` fetches its files, and --again runs the command again")
             return 0
         agreement, start = Agreement(resumption, known, options.whole), None
         with suppress(StopRequestedError):
@@ -194,6 +195,13 @@ class _Attempt:
             self._directory = private_node(options.data, location, self._name)
         self._start_agent()
 
+    def _adopt(self) -> None:
+        """With `--to`, learn the run's snapshots, holds and last result from the bucket."""
+        if self._bucket is not None:
+            from node.workflows.adopt import adopt_stream
+
+            adopt_stream(self._directory, f"watch/{self._name}")
+
     def _start_agent(self) -> None:
         with self._supervisor.unblocked():  # the agent would inherit blocked signals
             agent = ensure_agent(self._directory)
@@ -221,6 +229,7 @@ class _Attempt:
             self._leased_bucket = True
             with self._supervisor.blocking():
                 self._bucket.keep(lease.lose)
+            self._adopt()  # the last writer may have saved since, and this lease must follow that writer's
         lease.acquire()
         self._leases.append(lease)
         with self._supervisor.blocking():
@@ -237,10 +246,6 @@ class _Attempt:
         if self._acquire(self._name).notice is not None:
             raise StopRequestedError
         self._end_earlier_watch()
-        if self._bucket is not None:
-            from node.workflows.adopt import adopt_stream
-
-            adopt_stream(self._directory, f"watch/{self._name}")
         start = agreement.alone()
         self._watch(start)
         return start
