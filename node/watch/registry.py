@@ -31,6 +31,7 @@ class Registration:
     keep_last: int = 0
     id: str = field(default_factory=lambda: os.urandom(8).hex())  # in the record of each snapshot that it writes
     parent: str = ""  # the snapshot that was restored into it
+    line: str = ""  # of that snapshot
     generation: int = 0
     restored_ns: int = 0
     identity: list[int] = field(default_factory=list)  # the directory's device and inode at the last snapshot

@@ -17,7 +17,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from node.streams.writer import StreamError
-from node.watch import leftovers, registry
+from node.watch import deletions, leftovers, registry
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
 from node.watch.terms import AttemptTerms
@@ -28,7 +28,7 @@ from protocol.names import called, check_path
 from protocol.shares.records import Job
 from protocol.streams import order, pruning
 from protocol.streams.order import snapshots_of
-from protocol.streams.summary import Summary, short_name, snapshot_id
+from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Digest, Record
 from storage.errors import StoreError, storage_errors
 
@@ -100,6 +100,7 @@ class Watches:
         watch = Watch(self._context, self._streams, self.shares, registration, self._save)
         self.active[registration.name] = watch
         self._context.spawn(watch.run())
+        self._context.spawn(deletions.follow(self._context, watch, self.active, self._replace))
         return watch
 
     async def _stop(self, watch: Watch) -> None:
@@ -221,7 +222,7 @@ class Watches:
                 is_meant
                 and known.name not in self.active
                 and (name or not self.live_node(known.name))
-                and (self._continues(known) or not self._is_taken(known.name))
+                and (self._continues(known) or self._may_start_over(known))
             ):
                 return known
         plain = (
@@ -233,7 +234,8 @@ class Watches:
             if len(check_path(candidate).encode()) > NAME_BYTES_MAX:
                 raise ApiError(f"a watch's name has at most {NAME_BYTES_MAX} bytes", EXIT_USAGE, code=Code.INVALID_NAME)
             if not self._is_taken(candidate) and (name or not self.live_node(candidate)):
-                return Registration(candidate, path)
+                deleted = self._context.core.streams.trash.generation(stream_of(candidate))
+                return Registration(candidate, path, generation=deleted + 1)
         if force and name not in self.active and self._may_supersede(name, user):
             return Registration(name, path, generation=self._next_generation(name))
         raise ApiError(
@@ -256,6 +258,10 @@ class Watches:
 
     def _is_taken(self, name: str) -> bool:
         return name in self.active or bool(snapshots_of(self._context.core.streams, name))
+
+    def _may_start_over(self, registration: Registration) -> bool:
+        is_deleted = deletions.is_deleted(self._context.core.streams, registration)
+        return not (is_deleted or self._is_taken(registration.name))
 
     def _continues(self, registration: Registration) -> bool:
         """Whether a directory had the stream's newest snapshot when it was last restored or watched."""
@@ -300,11 +306,24 @@ class Watches:
             raise
         await self._stop(watch)
 
+    async def _replace(self, watch: Watch, new: Registration | None) -> None:
+        """Stop a watch for good, and start another one of its directory, if given. Raises ApiError and StoreError."""
+        async with self._changing:
+            if self.active.get(watch.registration.name) is not watch:
+                return
+            await self._stop(watch)
+            self._registrations = [each for each in self._registrations if each is not watch.registration]
+            if new is not None:
+                self._registrations.append(new)
+                self._start(new)
+            await self._save()
+
     async def restored(self, name: str, path: str, index: Record, user: int) -> None:
         """Note that a snapshot was restored into a directory, so that a watch of it continues that snapshot."""
         path, name = await asyncio.to_thread(self._checked_directory, path, user), short_name(name)
         async with self._changing:
             new = Registration(name, path, user, keep_last=Summary.of(index).keep_last, parent=snapshot_id(index))
+            new.line = Summary.of(index).line
             new.generation, new.restored_ns = self._next_generation(name), time.time_ns()
             if name in self.active and self.active[name].registration.path == path:
                 watch = self.find(name, user)

@@ -20,6 +20,7 @@ from typing import TypeVar
 from node.mirror.inotify import Notifications
 from node.runtime.context import DISK_ERRORS, AgentContext
 from node.streams.registry import Streams
+from node.watch import deletions
 from node.watch.access import Access
 from node.watch.capture import Settings
 from node.watch.parts import MODE, Parts
@@ -36,6 +37,7 @@ from protocol.steps import newest_of
 from protocol.streams.order import snapshots_of
 from protocol.streams.regressions import cause_between
 from protocol.streams.summary import Summary, owners_text, shortened, snapshot_id, stream_of
+from protocol.streams.trash import OBEYS_MARK
 from protocol.streams.writer import MissingPartsError
 from protocol.values import Digest, Record
 from storage.blobstore.blobs import whole
@@ -238,6 +240,8 @@ class Watch:
                 self._find_lost()
             lazy = not (requests or self._snapshotter.lost) and began < self._allowed_at - BURST * REFILL_SECONDS
             update = await in_thread(partial(self._scan, is_full, settings, lazy))
+            if deletions.is_deleted(self._context.core.streams, self.registration, self.writer.head):
+                update = Update(trouble=deletions.WAS_DELETED)
             if not update.trouble and not self._stopping:
                 await self._commit(update)
                 await self._remember()
@@ -392,7 +396,8 @@ class Watch:
         if cause is not None:
             await self.pruner.protect(cause)
         content, summary = await in_thread(partial(self._seal, before, update, cause))
-        await self.writer.commit(content, [part.digest for part in listing.index.parts.values()], summary.meta())
+        needs = [part.digest for part in listing.index.parts.values()]
+        await self.writer.commit(content, needs, (*summary.meta(), OBEYS_MARK))
         listing.changed = False
         self._progress.committed()
         now = self._committed_at = time.monotonic()
