@@ -14,11 +14,14 @@ from node.runtime.context import AgentContext
 from node.watch.registry import Registration
 from protocol.effects import Report
 from protocol.errors import Code
+from protocol.streams import order
+from protocol.streams.leases import RESULT_LEAD
 
 if TYPE_CHECKING:
     from node.watch.watch import Watch
 
 CHECK_SECONDS = 5.0  # a hung mount must not delay the agent's start for longer
+SUPERSEDED_SECONDS = 10.0  # between checks whether the run has gone on elsewhere
 SNAPSHOT_SECONDS = 3600.0
 
 
@@ -31,6 +34,15 @@ def has_attempt(context: AgentContext, registration: Registration) -> bool:
 
 def is_left_over(context: AgentContext, registration: Registration) -> bool:
     return registration.is_attempt and not has_attempt(context, registration)
+
+
+def is_superseded(context: AgentContext, registration: Registration) -> bool:
+    """Whether a run has gone on without a directory whose `spore run` was killed while the agent kept running."""
+    if not registration.is_attempt:
+        return False
+    view = context.core.streams
+    is_outranked = order.highest_generation(view, registration.name) > registration.generation + RESULT_LEAD
+    return is_outranked and is_left_over(context, registration)
 
 
 async def was_overwritten(context: AgentContext, registration: Registration) -> bool:

@@ -90,6 +90,13 @@ class Watches:
             with suppress(ApiError, StoreError):
                 await self.unwatch(name, 0)
 
+    async def _finish_when_superseded(self, watch: Watch) -> None:
+        """Other nodes prune an attempt's snapshots only once its watch has ended."""
+        while self.active.get(watch.registration.name) is watch:
+            if leftovers.is_superseded(self._context, watch.registration):
+                await self._finish(watch)
+            await asyncio.sleep(leftovers.SUPERSEDED_SECONDS)
+
     @property
     def _file(self) -> Path:
         return self._context.directory / registry.FILE_NAME
@@ -101,6 +108,8 @@ class Watches:
         self.active[registration.name] = watch
         self._context.spawn(watch.run())
         self._context.spawn(deletions.follow(self._context, watch, self.active, self._replace))
+        if registration.is_attempt:
+            self._context.spawn(self._finish_when_superseded(watch))
         return watch
 
     async def _stop(self, watch: Watch) -> None:
