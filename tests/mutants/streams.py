@@ -186,4 +186,20 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         "deleted = list(documents)",
         "tests/node/backup/test_stream_holds.py",
     ),
+    Mutant(
+        LOSING,
+        "lets a file that was copied in after an attempt beat the snapshot",
+        "protocol/streams/local_files.py",
+        " and attempt is not None and all(map(attempt.covers, local.writes))",
+        "",
+        "tests/node/watch/test_restore.py -k only_the_files_of_an_attempt",
+    ),
+    Mutant(
+        LOSING,
+        "snapshots what was copied in after an attempt was killed with its agent",
+        "node/watch/leftovers.py",
+        "    return path is not None\n",
+        "    return False\n",
+        "tests/e2e/test_run_local_files.py -k before",
+    ),
 )
