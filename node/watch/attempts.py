@@ -17,7 +17,8 @@ from hashlib import sha256
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
-from node.watch.checkpoints import checkpoints_in, is_log
+from node.ingest.checkpoints.names import is_log
+from node.watch.checkpoints import checkpoints_in
 from protocol.streams.local_files import Attempt, Write
 
 FOLDER = "attempts"

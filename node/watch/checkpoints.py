@@ -28,8 +28,6 @@ from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import joined
 
-__all__ = ["has_writer", "is_log", "step_of"]  # also imported from here
-
 TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
 

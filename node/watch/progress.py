@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
-from node.watch.checkpoints import is_log
+from node.ingest.checkpoints.names import is_log
 from node.watch.reads import Reads
 from node.watch.snapshotter import Update
 from protocol.holds import Cause

@@ -108,7 +108,7 @@ class RunsHandler:
 
     def _add_save(self, row: RunRow) -> None:
         """Describe a multi-host run by its newest whole save, unless one host has continued it since."""
-        from node.watch.checkpoints import step_of
+        from protocol.steps import step_of
 
         view, prefix = self.agent.core.streams, stream_of(row["name"])
         save = next((save for save in view.saves_below(prefix) if save.is_whole), None)

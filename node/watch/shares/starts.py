@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from itertools import islice
 
-from node.watch.checkpoints import is_log
+from node.ingest.checkpoints.names import is_log
 from node.watch.reads import Reads
 from node.watch.registry import Registration
 from protocol.holds import Cause

@@ -11,11 +11,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.ingest.checkpoints.frameworks import Checkpoint, IncompleteError
+from node.ingest.checkpoints.inspection import examine
+from node.ingest.checkpoints.names import is_log_in_checkpoint
 from node.ingest.checkpoints.proofs import NAMES_A_RANK, is_share, proof_of
 from node.runtime.context import AgentContext
 from node.watch.access import Access
 from node.watch.capture import CHANGING, SECOND_NS, Deferred, Settings
-from node.watch.checkpoints import has_writer, is_log
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shared, Shares
 from node.watch.shares.starts import JobStart
@@ -58,7 +59,7 @@ class WatchedShares:
         if not is_share(Checkpoint(folder, tree)):
             return self._is_old_save(old, name, tree)
         self._start.note_saving()
-        files = subset(tree, lambda path, _: not is_log(path))
+        files = subset(tree, lambda path, _: not is_log_in_checkpoint(path))
         before = before if before is not None and before.job == self._job.id else None
         if before is None or before.mark != files.mark:
             proof = self._require_ready(unit, Checkpoint(folder, tree), files, settings)
@@ -115,9 +116,8 @@ class WatchedShares:
             self._quiet[unit] = files.mark, time.monotonic()
         quiet_seconds = max(time.monotonic() - self._quiet[unit][1], time.time() - files.mtime_ns / SECOND_NS)
         pause = min(10.0, max(0.5, quiet_seconds / 4))
-        for entry in files.listing.entries:
-            if entry.type == "file" and has_writer(checkpoint.file(entry.path)):
-                raise Deferred(Reason(Code.FILE_IN_USE, f"is incomplete: a program is writing {entry.path}"), pause)
+        if open_file := examine(Checkpoint(checkpoint.path, files), None).open_file:
+            raise Deferred(Reason(Code.FILE_IN_USE, f"is incomplete: {open_file}"), pause)
         try:
             proof = proof_of(checkpoint, self._job)
         except IncompleteError as error:
@@ -151,7 +151,7 @@ class WatchedShares:
             with ShareUpload.opened(self._context, name, job, str(count), listing, self._start.cause) as upload:
                 upload.add_directory(self._access, unit, tree, settings.stop)
                 now = self._written_by_job(folder, with_link_targets(folder, read_tree(folder)))
-                if subset(now, lambda path, _: not is_log(path)).mark != files.mark:
+                if subset(now, lambda path, _: not is_log_in_checkpoint(path)).mark != files.mark:
                     raise FileChangingError("it changed while it was read")
                 keep_last, owners = self._registration.keep_last or KEEP_LAST, owners_text("", self._access.private_to)
                 upload.commit(replace(share, keep_last=keep_last, private_to=owners))

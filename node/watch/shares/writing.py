@@ -17,11 +17,11 @@ from typing import IO, Any, TypeVar
 
 from blake3 import blake3
 
+from node.ingest.checkpoints.names import is_log_in_checkpoint
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.runtime.context import AgentContext
 from node.streams.writer import StreamError, ask_put, release, wal_space
 from node.watch.access import FILE_FLAGS, Access
-from node.watch.checkpoints import is_log
 from node.watch.content import BLOCK_BYTES, blocks
 from node.watch.parts import MODE, Parts
 from node.watch.scan import stamp_of
@@ -109,7 +109,7 @@ class ShareUpload:
         if old is not None and (old.size, old.mtime_ns) == (status.st_size, status.st_mtime_ns):
             return
         size, self._path = status.st_size, member.path
-        if size <= SMALL_BYTES or (may_pack and size <= PACKED_BYTES_MAX) or is_log(member.path):
+        if size <= SMALL_BYTES or (may_pack and size <= PACKED_BYTES_MAX) or is_log_in_checkpoint(member.path):
             text, extents = self._store(member._replace(size=size), blocks(fd, 0, size), may_pack)
         else:
             # A hard link does not protect a file from a trainer that saves into the same directory again.
@@ -118,7 +118,7 @@ class ShareUpload:
             number, text = self._parts.file(fd, path, status, size if is_reused else limit)
             extents = ((number, 0, size),)
         after = os.fstat(fd)
-        if (after.st_size, after.st_mtime_ns) != (size, status.st_mtime_ns) and not is_log(member.path):
+        if (after.st_size, after.st_mtime_ns) != (size, status.st_mtime_ns) and not is_log_in_checkpoint(member.path):
             raise FileChangingError(f"{member.path} changed while it was read")
         self._put(member, status.st_mtime_ns, text, extents, stamp_of(after))
 

@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from node.ingest.checkpoints.inspection import has_writer
+from node.ingest.checkpoints.names import is_log
 from node.watch.attempts import files_in, last_attempt, write_of
-from node.watch.checkpoints import Found, has_writer, is_log
+from node.watch.checkpoints import Found
 from node.workflows.restore.source import Source
 from protocol.streams import local_files
 from protocol.streams.local_files import Choice, Directory, Local, Snapshot

@@ -10,8 +10,9 @@ import stat
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from node.ingest.checkpoints.names import is_log
 from node.watch.access import FILE_FLAGS, FOLDER_FLAGS
-from node.watch.checkpoints import NEVER_FINISHED, is_log
+from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.content import has_content
 from node.watch.exclusions import Scope, exclusion, scope_in
 from node.watch.scan import stamp_of

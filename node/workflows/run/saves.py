@@ -20,10 +20,11 @@ from blake3 import blake3
 
 from node.host.atomic_files import replace_file
 from node.ingest.checkpoints.formats import DamagedError, opened, read_whole
+from node.ingest.checkpoints.names import is_log
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.watch.checkpoints import checkpoints_in, is_log
+from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore.publication import Aside, private_folder
 from node.workflows.run.resume import BEST
 from protocol.errors import Code
