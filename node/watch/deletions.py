@@ -1,32 +1,13 @@
-"""Ends or restarts the watches whose snapshots were deleted while this node was down or cut off.
-
-The watch of a dead attempt ends. Any other watch has a directory that a user relies on, so it starts a new history.
-"""
+"""Tells whether `spore rm` has deleted the history that a directory would continue."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING
-
-from node.ipc.errors import ApiError
-from node.runtime.context import AgentContext
-from node.watch import leftovers
 from node.watch.registry import Registration
-from protocol.effects import Report
 from protocol.errors import Code, Reason
-from protocol.streams import order
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
-from storage.errors import StoreError
 
-if TYPE_CHECKING:
-    from node.watch.watch import Watch
-
-CHECK_SECONDS = 1.0
-STEM_CHARACTERS_MAX = 40  # of the old name in a new one, which must stay within the limit on names
 WAS_DELETED = Reason(Code.QUEUED, "has no snapshot, because `spore rm` has deleted its history")
 
 
@@ -34,39 +15,3 @@ def is_deleted(view: StreamView, registration: Registration, head: Record | None
     """Whether a directory's next snapshot would continue a deleted line. `head` is its watch's newest snapshot."""
     lines = [Summary.of(head).line] if head else [registration.id, *filter(None, [registration.line])]
     return any(view.trash.is_line_deleted(stream_of(registration.name), line) for line in lines)
-
-
-async def follow(
-    context: AgentContext,
-    watch: Watch,
-    active: Mapping[str, Watch],
-    replace: Callable[[Watch, Registration | None], Awaitable[None]],
-) -> None:
-    """Run until a watch is no longer active, and replace it if its line is deleted."""
-    view, old = context.core.streams, watch.registration
-    while active.get(old.name) is watch:
-        if is_deleted(view, old, watch.writer.head):
-            new = _successor(context, watch)
-            with suppress(ApiError, StoreError):  # the registry was not saved; the next start finds the deletion again
-                await replace(watch, new)
-            outcome = f"is watched again as {new.name}" if new else "is no longer watched"
-            message = f"{old.path} {outcome}, because `spore rm` has deleted the snapshots of {old.name}"
-            context.report(Report("warning", "watch_deleted", message))
-        await asyncio.sleep(CHECK_SECONDS)
-
-
-def _successor(context: AgentContext, watch: Watch) -> Registration | None:
-    """Return the registration that goes on protecting a directory, without displacing a new owner of the name."""
-    view, old = context.core.streams, watch.registration
-    if leftovers.is_left_over(context, old):
-        return None
-    new = Registration(old.name, old.path, old.user, active=True, keep_last=old.keep_last, generation=old.generation)
-    new.job, new.series, new.job_ns = old.job, old.series, old.job_ns
-    new.is_attempt, new.command, new.named = old.is_attempt, old.command, old.named
-    lines = {Summary.of(index).line for index in order.snapshots_of(view, old.name)}
-    is_taken = not all(view.trash.is_line_deleted(stream_of(old.name), line) for line in lines)
-    if is_taken and old.is_attempt:
-        return None  # `spore run` fails, because it has lost its lease or its watch
-    if is_taken:
-        new.name = new.series = f"{old.name[:STEM_CHARACTERS_MAX].rstrip('/.')}-{new.id[:6]}"
-    return new

@@ -17,7 +17,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams
 from node.streams.writer import StreamError
-from node.watch import deletions, leftovers, registry
+from node.watch import deletions, leftovers, registry, successors
 from node.watch.registry import Registration
 from node.watch.shares.registry import Shares
 from node.watch.terms import AttemptTerms
@@ -107,7 +107,7 @@ class Watches:
         watch = Watch(self._context, self._streams, self.shares, registration, self._save)
         self.active[registration.name] = watch
         self._context.spawn(watch.run())
-        self._context.spawn(deletions.follow(self._context, watch, self.active, self._replace))
+        self._context.spawn(successors.follow(self._context, watch, self.active, self._replace))
         if registration.is_attempt:
             self._context.spawn(self._finish_when_superseded(watch))
         return watch

@@ -62,8 +62,8 @@ class Summary:
 
 def owners_text(before: str, owners: set[int]) -> str:
     """Add owners to `private_to`. None is ever removed, because a pack may still contain a deleted file."""
-    words = {*before.split(), *map(str, owners)}
-    return " ".join(sorted(words)) if len(words) <= OWNERS_MAX and "*" not in words else "*"
+    users = {*before.split(), *map(str, sorted(owners))}
+    return " ".join(sorted(users)) if len(users) <= OWNERS_MAX and "*" not in users else "*"
 
 
 def shortened(path: str) -> str:
