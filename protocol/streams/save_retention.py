@@ -23,6 +23,7 @@ from protocol.streams.keeping import Kept, Rule
 from protocol.streams.pruning import GRACE_MS, retire_save
 from protocol.streams.save_history import SaveHistory
 from protocol.streams.save_order import by_series, is_run, run_of, series_name
+from protocol.streams.save_rollback import is_replaced
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -70,8 +71,8 @@ def plan(view: StreamView, folder: str) -> Pruning:
     """Decide which saves in a directory of names are no longer needed."""
     saves, history = _run_around(view, folder)
     kept = history.kept_keys()
-    surplus = [each for series in _series_among(saves, folder) for each in _surplus(view, series)]
-    return Pruning(history.decisions(), [(save, why) for save, why in surplus if save.key not in kept])
+    replaced = [each for series in _series_among(saves, folder) for each in _surplus(view, series)]
+    return Pruning(history.decisions(), [(save, why) for save, why in replaced if save.key not in kept])
 
 
 def kept_history(view: StreamView, folder: str) -> list[Save]:
@@ -95,7 +96,7 @@ def explain(view: StreamView, run: str) -> list[tuple[Save, Kept]]:
                 rules[save.key] = Rule.LAST_SAVES
             else:
                 rules[save.key] = Rule.REPLICATING
-    rules |= {save.key: Rule.CURRENT for save in history.whole[:1]}
+    rules |= {save.key: Rule.CURRENT for save in history.whole[:1] if not is_replaced(view, save)}
     return [(save, kept.get(save.key) or Kept(save.records[-1], rules[save.key])) for save in history.whole]
 
 
@@ -115,17 +116,17 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, st
     kind = view.ctx.kind(saves[0].name)
     versions, newer_whole = Counter[str](), 0
     for save in saves:
-        is_replaced = bool(durable) and save.order < durable[0].order
+        has_successor = bool(durable) and save.order < durable[0].order
         if keep_last:
             is_outranked = len(durable) >= keep_last and save.order < durable[-1].order
             is_surplus = newer_whole >= keep_last and (is_outranked or not _may_be_whole(view, save, whole))
         else:
-            is_surplus = is_replaced and kind is not None and versions[save.name] >= kind.versions
+            is_surplus = has_successor and kind is not None and versions[save.name] >= kind.versions
         why = NO_RULE if is_surplus else ""
         age_ms = view.ctx.now_ms - max(stamp_ms(record.hlc) for record in save.known.values())
-        if not save.is_whole and (is_replaced or not save.indexes) and age_ms > GRACE_MS and view.is_up_to_date():
+        if not save.is_whole and (has_successor or not save.indexes) and age_ms > GRACE_MS and view.is_up_to_date():
             why = "it has been incomplete for a day"
-        if is_replaced and _has_expired(view, kind, age_ms):
+        if has_successor and _has_expired(view, kind, age_ms):
             why = "it is older than expire_after"
         is_wanted = save.is_whole and not versions[save.name] and _is_wanted(view, save, on_disk)
         is_unranked = age_ms <= LATE_SHARE_MS and _lacks_generation(save, saves)

@@ -1,4 +1,4 @@
-"""Builds the events with which a user holds a run's multi-host save, or goes back to an earlier checkpoint."""
+"""Finds the multi-host save that a user means, and builds the events that take a run back to a checkpoint."""
 
 from __future__ import annotations
 
@@ -7,10 +7,31 @@ from collections.abc import Sequence
 from protocol.events import Declare
 from protocol.holds import Cause
 from protocol.shares.saves import Save
-from protocol.streams import holding, save_order
+from protocol.steps import series_key
+from protocol.streams import holding, order, save_order
 from protocol.streams.save_history import checkpoint_of
 from protocol.streams.save_order import ROLLBACK_SAVES_MAX, Rollback
+from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
+from protocol.values import Record
+
+
+def current_save(view: StreamView, run: str) -> Save | None:
+    """Return a run's newest whole save, unless the run has gone on without it."""
+    save = next((save for save in view.saves_below(run) if save.is_whole), None)
+    return None if save is None or is_replaced(view, save) else save
+
+
+def is_replaced(view: StreamView, save: Save) -> bool:
+    """Whether a rollback, or a later attempt's plain checkpoint in the current snapshot, replaces a save."""
+    run = save_order.run_of(save.name)
+    rollback = save_order.rollback_of(view.ctx, run)
+    if save_order.is_abandoned(save, rollback):
+        return True
+    snapshot = next(filter(view.is_available, order.snapshots_of(view, run)), None)
+    if snapshot is None or not save_order.is_continued(save, rollback, [snapshot]):
+        return False
+    return save_order.has_advanced(Summary.of(snapshot).checkpoint, save.name.removeprefix(f"{run}/"))
 
 
 def saves_with_id(view: StreamView, run: str, save_id: str) -> list[Save]:
@@ -38,9 +59,10 @@ def to_saves(view: StreamView, run: str, saves: Sequence[Save]) -> list[Declare]
     return [Declare(0, save_order.rollback_name(run), rollback.meta())]
 
 
-def to_snapshot(view: StreamView, run: str) -> list[Declare]:
-    """Return the events that make a run resume from its snapshot's plain checkpoint, and from none of its saves."""
-    whole = [save for save in view.saves_below(run) if save.is_whole]
+def to_snapshot(view: StreamView, run: str, index: Record) -> list[Declare]:
+    """Return the events that make a run resume from a snapshot, if that has a plain checkpoint of its saves' series."""
+    series = series_key(f"{run}/{Summary.of(index).checkpoint}")
+    whole = [save for save in view.saves_below(run) if save.is_whole and series_key(save.name) == series]
     if not whole:
         return []
     protection = holding.protection(whole[0].records[-1], Cause.ABANDONED, view.ctx.now_ms)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from node.agent.agent import Agent
 from node.api.content import Content
 from node.api.lookup import not_found
+from node.api.run_history import kept_facts
 from node.api.saves import all_files, find_save
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
@@ -26,7 +27,9 @@ from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
+from protocol.streams import save_retention
 from protocol.streams.save_order import is_abandoned, is_continued, is_run, rollback_of, run_of
+from protocol.streams.save_rollback import is_replaced
 
 if TYPE_CHECKING:
     from node.watch.shares.writing import ShareUpload
@@ -112,8 +115,12 @@ class ShareHandler:
     async def saves(self, name: str) -> list[JsonObject]:
         """List the saves of a checkpoint, or of all checkpoints below a prefix that ends in "/"."""
         view, plain, rows = self.agent.core.streams, called(name).rstrip("/"), []
+        explained = save_retention.explain(view, plain) if name.endswith("/") and is_run(plain) else []
+        reasons = {save.key: kept for save, kept in explained}
         for save in (view.saves_below(plain) if name.endswith("/") else view.saves(plain))[:SAVES_MAX]:
             rows.append(self._row(save))
+            if save.key in reasons:
+                rows[-1] |= {"snapshot": save.id, "replaced": is_replaced(view, save)} | kept_facts([reasons[save.key]])
             await asyncio.sleep(0)
         return rows
 

@@ -12,14 +12,18 @@ from pathlib import Path
 
 from node.host.atomic_files import replace_file
 from node.runtime.context import AgentContext
+from node.streams.saves import make_space, prune_saves
 from node.streams.writer import StreamError
+from node.watch.pruner import BLOCKED
 from node.watch.registry import Registration
-from node.watch.shares.pruning import make_space, prune_saves, report_blocked
 from node.watch.shares.starts import JobStart
+from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
+from protocol.streams.save_order import run_of
+from protocol.streams.summary import short_name
 from protocol.values import Digest, Record
 
 FILE_NAME = "shares.json"
@@ -102,7 +106,8 @@ class Shares:
                     space_at = time.monotonic() + SPACE_SECONDS
                     if await make_space(self._context, folder) and not was_blocked:
                         was_blocked = True
-                        report_blocked(self._context, shared.name)
+                        run = short_name(run_of(shared.name))
+                        self._context.report(Report("error", "save_refused", f"{run} {BLOCKED.format(name=run)}"))
             if state[1]:
                 return
             await asyncio.sleep(pause_after(began))

@@ -142,7 +142,7 @@ def test_a_rollback_makes_a_checkpoint_the_newest_until_the_next_save():
 def test_a_rollback_outranks_later_snapshots_and_one_to_a_snapshot_abandons_the_saves():
     run = Run()
     run.save("first", 5)
-    snapshot = record(index_name(RUN, Position("0" * 16, 0)), 900, meta=(("generation", 7),))
+    snapshot = record(index_name(RUN, Position("0" * 16, 0)), 900, meta=(("checkpoint", "step-2"), ("generation", 7)))
     run.bench.has(snapshot)
 
     def state():
@@ -152,7 +152,7 @@ def test_a_rollback_outranks_later_snapshots_and_one_to_a_snapshot_abandons_the_
     assert state() == (True, False)
     run.post(save_rollback.to_saves(run.view, RUN, run.named("step-5")))
     assert state() == (False, False)
-    run.post(save_rollback.to_snapshot(run.view, RUN))
+    run.post(save_rollback.to_snapshot(run.view, RUN, snapshot))
     assert state() == (True, True)
     run.save("second", 6)
     assert state() == (False, False)

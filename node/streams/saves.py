@@ -5,12 +5,9 @@ from __future__ import annotations
 from node.runtime.context import AgentContext
 from node.streams import retiring
 from node.streams.writer import ask_all
-from node.watch.pruner import BLOCKED
 from protocol.effects import Report
 from protocol.streams import save_retention
-from protocol.streams.save_order import run_of
 from protocol.streams.save_retention import Pruning
-from protocol.streams.summary import short_name
 
 
 async def prune_saves(context: AgentContext, folder: str) -> None:
@@ -23,11 +20,6 @@ async def make_space(context: AgentContext, folder: str) -> bool:
     pruning = save_retention.plan_for_space(context.core.streams, context.core.rotation, folder)
     await _apply(context, folder, pruning)
     return pruning.is_blocked
-
-
-def report_blocked(context: AgentContext, name: str) -> None:
-    run = short_name(run_of(name))
-    context.report(Report("error", "save_refused", f"{run} {BLOCKED.format(name=run)}"))
 
 
 async def _apply(context: AgentContext, folder: str, pruning: Pruning) -> None:
