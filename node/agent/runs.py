@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -227,13 +228,18 @@ class RunLeases:
             return None
         return order.result_for(self._context.core.streams, run, tenure.final, tenure.term)
 
-    async def roll_back(self, run: str, index: Record) -> None:
-        """Make a snapshot the one that the next attempt continues. Raises ApiError, also if the run is live."""
+    async def roll_back(self, run: str, index: Record | None, for_saves: Callable[[], list[Declare]]) -> None:
+        """Make a snapshot the one that the next attempt continues. Raises ApiError, also if the run is live.
+
+        `for_saves` builds the events that concern the run's multi-host saves. Without an `index`, only those apply.
+        """
         if not await self.caught_up(ANSWER_ALIVE_SECONDS):
             message = f"cannot tell whether {run} is live elsewhere, because too few nodes answer; see `spore peers`"
             raise ApiError(message, code=Code.PEER_UNREACHABLE)
         token = secrets.token_hex(8)
         await self.acquire(run, token)
+        for event in for_saves():
+            await self._declare(event)
         self.tenures[run].final = index
         await self.end(run, token, STOPPED, -1)
 

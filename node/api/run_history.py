@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TypedDict
 
 from node.ipc.interface import JsonObject
-from protocol.holds import Cause, explanation
+from protocol.holds import Cause, Hold, explanation
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
@@ -33,9 +33,12 @@ def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
         if index is None or view.trash.hides(index) or not (hold.stream == stream or is_shared(index)):
             continue
         checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
+        is_new_start = hold.cause in (Cause.STARTED_AGAIN, Cause.NAME_TAKEN)
+        if is_new_start and not checkpoint and view.names(stream) != view.names(stream, shared=False):
+            continue  # the run's checkpoints are saves, and going back to this snapshot would restore none
         rows.append(
             {
-                "snapshot": str(hold.position),
+                "snapshot": id_of(view, hold),
                 "checkpoint": checkpoint,
                 "step": step_of(checkpoint),
                 "cause": hold.cause,
@@ -44,6 +47,12 @@ def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
             }
         )
     return rows
+
+
+def id_of(view: StreamView, hold: Hold) -> str:
+    """Return the id that users see of a held snapshot or multi-host save."""
+    save = view.save(hold.stream, hold.position.epoch) if hold.needs is None else None
+    return save.id if save else str(hold.position)
 
 
 def kept_facts(reasons: Sequence[Kept]) -> JsonObject:

@@ -10,13 +10,14 @@ from contextlib import suppress
 
 from node.runtime.context import AgentContext
 from node.streams import retiring
+from node.streams.saves import prune_saves
 from node.streams.writer import StreamError, StreamWriter, ask_all
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.holds import held_snapshot
 from protocol.names import PART_KIND, called, is_composite, kind_in
-from protocol.streams import deleting, pruning, save_retention, upkeep
+from protocol.streams import deleting, pruning, upkeep
 from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 
@@ -74,7 +75,7 @@ class Streams:
             for folder in sorted({stream.rpartition("/")[0] for stream in streams}):
                 with suppress(StreamError):
                     if not self._context.core.anti_entropy.is_catching_up():
-                        await ask_all(self._context, save_retention.prune(self._context.core.streams, folder))
+                        await prune_saves(self._context, folder)
                 await asyncio.sleep(0)
 
     async def _tidy(self, stream: str) -> None:

@@ -115,6 +115,7 @@ class Watches:
     async def _stop(self, watch: Watch) -> None:
         with suppress(StreamError):  # only the last pruning failed
             await asyncio.shield(watch.stop(STOP_SECONDS))
+        self.shares.end_job(watch.registration)
         del self.active[watch.registration.name]
 
     async def _save(self) -> None:
@@ -191,6 +192,8 @@ class Watches:
             registration.keep_last = keep_last or registration.keep_last
             registration.job, registration.series = job, series or registration.name
             registration.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if job else 0
+            if job is not None:
+                await self.shares.begin_job(registration)
             self._registrations = [*(each for each in self._registrations if each is not registration), registration]
             watch = self._start(registration)
             try:

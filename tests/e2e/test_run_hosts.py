@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import shlex
 import shutil
+import subprocess
 from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,7 +17,7 @@ from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.checkpoints import saved
 from tests.support.folders import write_folder
 from tests.support.layouts import LAYOUTS, Files
-from tests.support.rented import Machine
+from tests.support.rented import ROOT, SPORE, Machine
 
 pytestmark = pytest.mark.processes
 WAITING = "echo started; exec sleep 600"
@@ -32,10 +36,11 @@ def hosts(fleet: LocalFleet, tmp_path: Path) -> Iterator[list[Machine]]:
         yield [first, second]
 
 
-def start(machine: Machine, host: int, name: str, script: str) -> Machine:
+def start(machine: Machine, host: int, name: str, script: str, *options: object) -> Machine:
     """Start a script in the run's directory, as Slurm would start a host's only task."""
     machine.env |= {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_NODEID": str(host)}
-    return machine.start(name, ["sh", "-c", f"cd $0; {script}", machine.outputs], "--host-rank", host, "--again")
+    command = ["sh", "-c", f"cd $0; {script}", machine.outputs]
+    return machine.start(name, command, "--host-rank", host, "--again", *options)
 
 
 def saves(hosts: Sequence[Machine], name: str, shares: Sequence[Files], code: int = 0) -> None:
@@ -112,6 +117,49 @@ def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_wr
     for step in (1, 2, 3):
         saves(hosts, "first", [last := {f"step-{step}.pt": saved(step)}, {}])
     assert resumes_on_empty_disks(hosts, "first")[1] == last
+
+
+def spore(machine: Machine, *words: object) -> str:
+    command = [*SPORE, *map(str, words)]
+    return subprocess.run(command, env=machine.env, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+
+
+@pytest.mark.parametrize(("good", "later"), [("step-90", "step-{}"), ("last", "last")])
+def test_a_job_that_ignores_its_checkpoint_is_rolled_back_with_the_printed_command(
+    hosts: list[Machine], tmp_path: Path, good: str, later: str
+) -> None:
+    name, state = f"back-{good}", cache(saved)
+
+    def job(path: str, content: int, script: str = "true") -> None:
+        for host, machine in enumerate(hosts):
+            write_folder(machine.disk / "next", LAYOUTS["DCP"].shares()[host] | {"state.pt": state(content)})
+            saving = f"{script}; mkdir -p {path}; cp -r ../../next/. {path}; exit 3"
+            start(machine, host, name, saving, "--keep-last", 1)
+        assert [machine.wait() for machine in hosts] == [3, 3], [machine.said() for machine in hosts]
+
+    reads = 'cat "$SPORE_RESUME_FROM"/state.pt >/dev/null'
+    job(good, 9)
+    job(later.format(1), 1)
+    words = shlex.split(hosts[0].heard("stop this run and use: spore (.*)")[1])
+    save_id = words[words.index("--rollback") + 1]
+    for step in (2, 3):
+        job(later.format(step), step, reads)
+        assert "is protected" not in hosts[0].said()
+
+    spore(hosts[1], "restore", name, "--hold", "paper", "--snapshot", save_id)
+    rows = json.loads(spore(hosts[1], "restore", name, "--list", "--json"))
+    assert {row["snapshot"]: (row["checkpoint"], row["hold"]) for row in rows}[save_id] == (good, "paper")
+    assert save_id in spore(hosts[1], "restore", name, "--release", "paper")
+    spore(hosts[0], "restore", name, tmp_path / "newest")
+    assert (tmp_path / "newest" / later.format(3) / "state.pt").read_bytes() == state(3)
+
+    assert f"continues from {good}" in spore(hosts[0], *words)
+    saves(hosts[::-1], name, [{}, {}])
+    shutil.rmtree(hosts[1].outputs)
+    assert hosts[1].run(name, ["true"], "--hosts", 1, "--again") == 0, hosts[1].said()
+    for machine in hosts:
+        assert f"{name} continues from {good}\n" in machine.said()
+        assert files_of(machine)[f"{good}/state.pt"] == state(9)
 
 
 def test_a_host_that_starts_again_stops_the_other(hosts: list[Machine]) -> None:

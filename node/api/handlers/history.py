@@ -6,13 +6,16 @@ from dataclasses import dataclass, replace
 
 from node.agent.agent import Agent
 from node.api.lookup import ask_core
+from node.api.run_history import id_of
+from node.api.run_saves import meant_saves
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
-from protocol.composites import Position, is_index, position_of
+from protocol.composites import Position, is_index
 from protocol.errors import Code
 from protocol.events import Declare
 from protocol.holds import LABEL, Hold
-from protocol.streams import holding
+from protocol.steps import step_of
+from protocol.streams import holding, save_rollback
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Record
@@ -32,21 +35,22 @@ class HistoryHandler:
         if not LABEL.fullmatch(label):
             message = f"{label[:80]!r} is not a valid label; use up to 64 letters, digits and _.=+-, as in paper-v1"
             raise ApiError(message, EXIT_USAGE, code=Code.INVALID_NAME)
-        view, index = self.agent.core.streams, self._find(name, snapshot, user)
-        held = self._held(name)
+        view, (snapshot, indexes) = self.agent.core.streams, self._meant(name, snapshot, user)
+        held, holds = self._held(name), [holding.user_hold(index, label) for index in indexes]
         if len(held) >= USER_HOLDS_MAX:
             raise ApiError(f"{name} has {USER_HOLDS_MAX} holds; release one first", code=Code.LIMIT_EXCEEDED)
         for other in held:
-            if (other.label == label) != (other.position == position_of(index.name)):
-                message = f"snapshot {other.position} of {name} is held as {other.label}; release that hold first"
+            if (other.label == label) != any(other.name == hold.name for hold in holds):
+                message = f"snapshot {id_of(view, other)} of {name} is held as {other.label}; release that hold first"
                 raise ApiError(message, code=Code.CONFLICT)
-        hold = holding.user_hold(index, label)
-        await self._post(holding.declared(hold))
+        for hold in holds:
+            await self._post(holding.declared(hold))
         confirmed = await self.agent.runs.caught_up(CONFIRM_SECONDS)
-        if view.whole(index) is None:
-            await self._post(holding.released(hold))
+        if any(view.whole(index) is None for index in indexes):
+            for hold in holds:
+                await self._post(holding.released(hold))
             raise ApiError(f"this snapshot of {short_name(name)} has just been retired", code=Code.SUPERSEDED)
-        return {"name": short_name(name), "snapshot": snapshot_id(index), "label": label, "confirmed": confirmed}
+        return {"name": short_name(name), "snapshot": snapshot, "label": label, "confirmed": confirmed}
 
     async def release(self, name: str, label: str, user: int) -> JsonObject:
         """End the holds with a label. The retention policy then applies to their snapshots again."""
@@ -54,25 +58,38 @@ class HistoryHandler:
         if not held:
             message = f"{short_name(name)} has no hold {label[:80]!r}; `spore restore {name} --list` shows the holds"
             raise ApiError(message, code=Code.NOT_FOUND)
+        snapshot = id_of(view, held[0])
         for hold in held:
             if (index := view.at(hold.stream, hold.position)) is not None:
                 _require_access(index, name, user)
             await self._post(holding.released(hold))
-        return {"name": short_name(name), "snapshot": str(held[0].position), "label": label}
+        return {"name": short_name(name), "snapshot": snapshot, "label": label}
 
     async def rollback(self, name: str, snapshot: str, user: int) -> JsonObject:
-        """Make a snapshot of a run the current one. The next attempt continues it."""
-        run, index = short_name(name), self._find(name, snapshot, user)
+        """Make a snapshot or a multi-host save of a run the current one. The next attempt continues it."""
+        view, run, stream = self.agent.core.streams, short_name(name), stream_of(name)
+        snapshot, indexes = self._meant(name, snapshot, user)
         if self.agent.runs.lease(run) is None:
             message = f"{run} is not a run; restore this snapshot into the watched directory with --snapshot instead"
             raise ApiError(message, EXIT_USAGE, code=Code.INVALID_REQUEST)
-        if not self.agent.core.streams.is_available(index):
+        if not all(map(view.is_available, indexes)):
             message = f"no reachable node has all parts of this snapshot of {run}; start the nodes that hold it"
             raise ApiError(message, code=Code.UNAVAILABLE)
-        await self.agent.runs.roll_back(run, index)
-        summary = Summary.of(index)
+        if saves := meant_saves(view, name, snapshot, user):
+            await self.agent.runs.roll_back(run, None, lambda: save_rollback.to_saves(view, stream, saves))
+            checkpoint = saves[0].name.removeprefix(f"{stream}/")
+            return {"name": run, "snapshot": snapshot, "checkpoint": checkpoint, "step": step_of(checkpoint)}
+        await self.agent.runs.roll_back(run, indexes[0], lambda: save_rollback.to_snapshot(view, stream, indexes[0]))
+        summary = Summary.of(indexes[0])
         step = summary.step if summary.step >= 0 else None
-        return {"name": run, "snapshot": snapshot_id(index), "checkpoint": summary.checkpoint, "step": step}
+        return {"name": run, "snapshot": snapshot, "checkpoint": summary.checkpoint, "step": step}
+
+    def _meant(self, name: str, snapshot: str, user: int) -> tuple[str, list[Record]]:
+        """Return the id and the index of a snapshot, or the indexes of the multi-host saves of one step."""
+        if saves := meant_saves(self.agent.core.streams, name, snapshot, user):
+            return saves[0].id, [save.records[-1] for save in saves]
+        index = self._find(name, snapshot, user)
+        return snapshot_id(index), [index]
 
     async def _post(self, event: Declare) -> None:
         await ask_core(self.agent, lambda number: replace(event, request=number))

@@ -22,7 +22,8 @@ from node.watch.terms import AttemptTerms
 from protocol.clock import stamp_ms
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
-from protocol.streams import order, regressions
+from protocol.steps import step_of
+from protocol.streams import order, regressions, save_rollback
 from protocol.streams.leases import LEASES
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
 from protocol.streams.watch_retention import Suspect, WatchPolicy
@@ -108,13 +109,11 @@ class RunsHandler:
 
     def _add_save(self, row: RunRow) -> None:
         """Describe a multi-host run by its newest whole save, unless one host has continued it since."""
-        from protocol.steps import step_of
-
         view, prefix = self.agent.core.streams, stream_of(row["name"])
-        save = next((save for save in view.saves_below(prefix) if save.is_whole), None)
-        if save is None or (row["step"] is not None and row["step"] >= (step_of(save.name) or 0)):
+        if (save := save_rollback.current_save(view, prefix)) is None:
             return
-        row["checkpoint"], row["step"] = save.name.removeprefix(f"{prefix}/"), step_of(save.name)
+        row["checkpoint"] = save.name.removeprefix(f"{prefix}/")
+        row["step"] = step_of(row["checkpoint"])
         row["bytes"], row["time"] = row["bytes"] + save.size, max(row["time"], save.time_ms / 1000)
         row["copies"] = min(row["copies"], *(len(view.backlog.receipts(record)) for record in save.records))
         row["durable"] &= view.has_copies(save.records)

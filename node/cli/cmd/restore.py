@@ -59,8 +59,10 @@ def restore(
     _check_options(path, choice, listing, rollback, hold, release)
     node_of = partial(_node_of, directory, to, watched)
     if listing:
+        from node.workflows.run.restored_saves import RunSaves
+
         with node_of() as data:
-            _print_snapshots(ask(data, "snapshots", name=watched), as_json)
+            _print_snapshots([*ask(data, "snapshots", name=watched), *RunSaves(data, watched).listed()], as_json)
     elif hold is not None:
         with node_of(holds=True) as data:
             facts = _hold(data, watched, hold, choice)
@@ -131,10 +133,9 @@ def _print_hold(facts: dict[str, Any], as_json: bool) -> None:
 def _restore(directory: Path, name: str, target: Path, choice: Choice, keep_extra: bool, as_json: bool) -> None:
     from dataclasses import asdict
 
-    from node.workflows.restore import restore as run
+    from node.workflows.run.restored_saves import RunSaves
 
-    at, node, snapshot = choice
-    result = run(directory, name, target, at=at, node=node, snapshot=snapshot, keep_extra=keep_extra, warn=_warn)
+    result = RunSaves(directory, name).restore(target, *choice, keep_extra, _warn)
     if as_json:
         print_json(asdict(result) | {"path": str(target)})
         return

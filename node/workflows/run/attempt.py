@@ -279,7 +279,8 @@ class _Attempt:
         if not job.host:
             self._acquire(self._name)
         start, self._watch_name = agreement.together(meeting, job), watch_name(self._name, job.host)
-        self._watch(start, job=asdict(job), series=self._name)
+        beginning = {"resumes": start.checkpoint, "again": self._starts_again}
+        self._watch(start, job=asdict(job) | beginning, series=self._name)
         say(f"this is host {job.host} of {job.hosts}")
         return start
 
