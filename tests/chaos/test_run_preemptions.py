@@ -83,7 +83,7 @@ def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]
     for number, notice in enumerate([*notices, None]):
         with Machine(folder / "disk").join(token, f"{run.replace('_', '-')}-{number}") as machine:
             steps, pause = (reached // 5 * 5 + 20, 0) if notice is None else (ENDLESS, PAUSE_SECONDS)
-            machine.start(run, [TRAINER_PYTHON, SCRIPTS / f"{script}.py", machine.outputs, steps, pause])
+            machine.train(run, SCRIPTS / f"{script}.py", steps, pause)
             began = int(machine.heard(r"begins at (\d+)")[1])
             assert began >= due, f"step {due} was durable:\n{machine.said()}"
             if notice is None:
@@ -95,6 +95,7 @@ def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]
                 reached = max(reached, step_on_disk(machine.outputs, script))
                 counts[f"{notice} s notice" if notice else "no notice"] += 1
                 print(f"{script}: machine {number} began at step {began}, had {notice} s notice, and left step {due}")
+            assert "is protected until" not in machine.said(), "a trainer that resumes is no regression"
     command = [TRAINER_PYTHON, SCRIPTS / f"{script}.py", folder / "uninterrupted", str(steps), "0"]
     assert weights == weights_in(subprocess.run(command, env=env, capture_output=True, text=True, check=True).stdout)
     Machine.until(

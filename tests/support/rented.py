@@ -44,6 +44,7 @@ class Machine:
             "SPORE_NOTICE_FILE": str(disk / "notice"),
             "OMP_NUM_THREADS": "1",
             "HF_HUB_OFFLINE": "1",
+            "HF_HUB_DISABLE_TELEMETRY": "1",
             **(env or {}),
         }
         self.process: subprocess.Popen[bytes]
@@ -76,6 +77,11 @@ class Machine:
         words = ["run", "--name", name, "--dir", self.outputs, *options, "--", *command]
         self.process = self._spawn([*prefix, *SPORE, *map(str, words)], self._log)
         return self
+
+    def train(self, name: str, script: Path, steps: int, pause: float) -> Machine:
+        """Start a script like those in SCRIPTS. The numbers are variables: a changed command line is a regression."""
+        self.env |= {"STEPS": str(steps), "PAUSE": str(pause)}
+        return self.start(name, ["sh", "-c", 'exec "$@" $STEPS $PAUSE', "sh", TRAINER_PYTHON, script, self.outputs])
 
     def run(self, name: str, command: Sequence[object], *options: object) -> int:
         return self.start(name, command, *options).wait()
