@@ -30,6 +30,7 @@ from tests.support.netns import Machines, machines
 
 SLOTS = ("a", "b", "c", "d")  # a replacement machine takes over the slot, and so the address, of its predecessor
 ISSUER = "a"
+GUEST_SLOT = "guest"
 PORT = 7946
 DISK_SIZE = "256m"
 HOSTS_FILE = "distributed_hosts.yaml"
@@ -80,12 +81,17 @@ class Machine:
         self.manifest_damaged = False
         self.destroyed = False
         self._oracle = cluster.oracle
+        self._clock_seconds = cluster.clocks.get(slot, 0)
         self._namespace = cluster.network.inside(slot)
         self._agent: subprocess.Popen[bytes] | None = None
         self._log_offset = 0
         self.disk.mkdir()
         self.log_file.touch()
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},mode=755", "tmpfs", self.disk], check=True)
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment of the agent and of `spore run`. Other commands have the right time."""
+        return _environment() | _wrong_clock(self._clock_seconds)
 
     def spore(self, *arguments: object, networked: bool = False, give_up_seconds: float | None = None) -> Result:
         """Run a command on this machine. A command that hangs is a violation, unless `give_up_seconds` is set.
@@ -114,7 +120,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=_environment(),
+                env=self.environment(),
                 cwd=forkserver.ROOT,
             )
 
@@ -188,6 +194,7 @@ class Cluster:
     ) -> None:
         self.directory, self.network, self.oracle = directory, network, oracle
         self.machines: dict[str, Machine] = {}  # by slot
+        self.clocks: Mapping[str, int] = {}  # by slot, the seconds by which a new machine's clock is ahead
         self.all_machines: list[Machine] = []  # including the destroyed ones
         self.projects: dict[str, TreeHistory] = {}  # the watched directories, by name
         self._settings, self._ephemeral = settings, ephemeral
@@ -205,6 +212,12 @@ class Cluster:
     def ensure_running(self) -> None:
         for machine in self.machines.values():
             machine.ensure_running()
+
+    def add_guest(self, scope: str) -> None:
+        """Join a guest that may write these names. No machine can be replaced afterwards."""
+        guest = self._provision(GUEST_SLOT, GUEST_SLOT)
+        self._join(guest, "--guest", "--write", scope)
+        guest.ensure_running()
 
     def replace(self, old: Machine, keep_name: bool) -> Machine:
         """Join an empty machine in place of a destroyed one."""
@@ -229,8 +242,8 @@ class Cluster:
         self.all_machines.append(machine)
         return machine
 
-    def _join(self, machine: Machine) -> None:
-        token = retry(lambda: self.machines[ISSUER].spore("token"), "`token` fails").stdout.strip()
+    def _join(self, machine: Machine, *terms: str) -> None:
+        token = retry(lambda: self.machines[ISSUER].spore("token", *terms), "`token` fails").stdout.strip()
         retry(lambda: machine.spore("join", token, "--node", machine.node, networked=True), "`join` fails")
         machine.launch()
 
@@ -254,7 +267,7 @@ def provisioned(
     directory: Path, oracle: Oracle, settings: Mapping[str, Any], ephemeral: Sequence[str]
 ) -> Iterator[Cluster]:
     """Yield a cluster that is not started yet, and remove its agents, mounts and namespaces afterwards."""
-    with machines(*SLOTS) as network:
+    with machines(*SLOTS, GUEST_SLOT) as network:
         cluster = Cluster(directory, network, oracle, settings, ephemeral)
         try:
             yield cluster
@@ -277,6 +290,12 @@ def _run(command: Sequence[str], limit_seconds: float) -> Result:
         stdout.seek(0)
         stderr.seek(0)
         return Result(code, stdout.read(), stderr.read())
+
+
+def _wrong_clock(seconds: int) -> dict[str, str]:
+    if not seconds:
+        return {}
+    return {"PYTHONPATH": str(Path(__file__).with_name("wrong_clock")), "WRONG_CLOCK_SECONDS": str(seconds)}
 
 
 def _environment() -> dict[str, str]:

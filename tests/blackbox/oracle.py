@@ -27,6 +27,7 @@ class Rule(StrEnum):
     PREMATURE = "premature"
     MODIFIED = "modified"
     REAPPEARED = "reappeared"
+    UNBOUNDED = "unbounded"
     CRASHED = "crashed"
     STUCK = "stuck"
 

@@ -82,8 +82,8 @@ def run(seed: int, plan: Sequence[Round]) -> Outcome:
     directory = Path(tempfile.mkdtemp(prefix="spore-blackbox-"))  # short, for the paths of the Unix sockets
     ephemeral = SLOTS[len(SLOTS) - random.randint(0, 2) :]
     differences: list[Violation] = []
-    with _history(directory), provisioned(directory, oracle, _settings(random), ephemeral) as cluster:
-        with ExitStack() as cleanup, _reporting_stuck(oracle):
+    with logging_history(directory), provisioned(directory, oracle, _settings(random), ephemeral) as cluster:
+        with ExitStack() as cleanup, reporting_stuck(oracle):
             differences = _Scenario(cluster, seed, counts, cleanup).play(plan)
         audit.check_logs(cluster)
     outcome = Outcome([*oracle.violations(), *differences], counts + oracle.acknowledgements, directory)
@@ -107,7 +107,7 @@ class _Scenario:
             self._play_round(planned)
         log.info("final check")
         for user in self._users.values():
-            with _reporting_stuck(self._cluster.oracle):
+            with reporting_stuck(self._cluster.oracle):
                 self._wait_until_safe(user)
         differences = audit.converge(self._cluster, self._random)
         for user in self._users.values():
@@ -180,7 +180,7 @@ def _settings(random: Random) -> dict[str, Any]:
 
 
 @contextmanager
-def _reporting_stuck(oracle: Oracle) -> Iterator[None]:
+def reporting_stuck(oracle: Oracle) -> Iterator[None]:
     try:
         yield
     except StuckError as error:
@@ -188,7 +188,7 @@ def _reporting_stuck(oracle: Oracle) -> Iterator[None]:
 
 
 @contextmanager
-def _history(directory: Path) -> Iterator[None]:
+def logging_history(directory: Path) -> Iterator[None]:
     """Write every operation, command and fault to history.log, with times in UTC like those of the agents."""
     formatter = logging.Formatter("%(asctime)s %(message)s")
     formatter.converter = time.gmtime

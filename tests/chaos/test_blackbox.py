@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.blackbox import mistakes, training
 from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
 SOAK_ROUNDS = 20
+SOAK_MISTAKES = 8  # per run
 
 
 @pytest.mark.timeout(1800)
@@ -24,4 +26,19 @@ def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_da
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_random_faults_lose_no_acknowledged_data(seed: int) -> None:
     outcome = run(seed, random_plan(seed, SOAK_ROUNDS))
+    assert not outcome.violations, str(outcome)
+
+
+@pytest.mark.timeout(1800)
+def test_the_best_checkpoint_survives_each_mistake_of_a_trainer() -> None:
+    outcome = training.run(training.SHORT_PLAN)
+    assert not outcome.violations, str(outcome)
+    assert all(outcome.counts[mistake.__name__] for mistake in (*mistakes.LOCAL, mistakes.return_late))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_the_best_checkpoint_survives_random_mistakes(seed: int) -> None:
+    outcome = training.run(training.random_plan(seed, SOAK_MISTAKES))
     assert not outcome.violations, str(outcome)

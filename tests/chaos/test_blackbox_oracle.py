@@ -12,6 +12,7 @@ import pytest
 from tests.blackbox import faults, fingerprints
 from tests.blackbox.cluster import ISSUER, SLOTS
 from tests.blackbox.oracle import KEEP, Observation, Oracle, Rule, Version
+from tests.blackbox.run_history import EXTRA_MAX, RunHistory, Snapshot
 from tests.blackbox.scenario import random_plan
 from tests.blackbox.tree_history import TreeHistory
 from tests.support.folders import write_folder
@@ -188,3 +189,40 @@ def test_a_restored_directory_must_be_at_least_as_new_as_its_last_acknowledgemen
     restores = ({}, {"kept": "1"}, {"kept": "2", "deleted": "3"}, {"kept": "2", "later": "torn"})
     rules = [[violation.rule for violation in history.judge(tree)] for tree in restores]
     assert rules == [[Rule.LOST], [Rule.STALE], [Rule.RESURRECTED], [Rule.WRONG]]
+
+
+@pytest.fixture
+def restarted() -> RunHistory:
+    """A run reached step 800, began anew, and exited 0 at step 9."""
+    history = RunHistory("run7")
+    history.saved("good", 800)
+    history.acknowledged("good")
+    history.saved("unconfirmed", 900)
+    for step in range(1, 10):
+        history.saved(f"new {step}", step)
+    history.ended(0, {"last.pt": "new 9"})
+    return history
+
+
+@pytest.mark.parametrize(
+    ("current", "kept", "expected"),
+    [
+        ("new 9", ["new 9", "good"], []),
+        ("new 9", ["new 9", "unconfirmed"], []),
+        ("new 9", ["new 9", "new 8", "new 7"], [Rule.LOST]),
+        ("good", ["new 9", "good"], [Rule.STALE]),
+        ("new 9", ["new 9", "good", "torn"], [Rule.WRONG]),
+        ("new 9", ["good", *(f"new {step}" for step in range(1, KEEP + EXTRA_MAX))], []),
+        ("new 9", ["good", *(f"new {step}" for step in range(1, KEEP + EXTRA_MAX + 1))], [Rule.UNBOUNDED]),
+    ],
+)
+def test_a_run_keeps_its_best_progress_and_its_result_within_the_bound(
+    restarted: RunHistory, current: str, kept: list[str], expected: list[Rule]
+) -> None:
+    violations = restarted.judge({"last.pt": current}, [Snapshot(weights, [weights]) for weights in kept])
+    assert [violation.rule for violation in violations] == expected
+
+
+@pytest.mark.parametrize(("read", "expected"), [("new 9", []), ("torn", [Rule.WRONG]), ("", [Rule.STALE])])
+def test_a_trainer_resumes_from_a_whole_save(restarted: RunHistory, read: str, expected: list[Rule]) -> None:
+    assert [violation.rule for violation in restarted.judge_resumed(read, step=1)] == expected
