@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -27,12 +28,13 @@ class DatabaseFiles(NamedTuple):
     path: str
     dir_fd: int | None = None
     flags: int = os.O_RDONLY
+    opener: Callable[[str], int] | None = None  # opens a path in place of `os.open`
 
     def stat(self) -> dict[str, os.stat_result]:
         """Return the status of each existing file, by suffix. Opening a file makes NFS revalidate its attributes."""
         found = {}
         for suffix in ("", *SQLITE_LOGS):
-            with suppress(FileNotFoundError), open(self._open(suffix), "rb") as file:
+            with suppress(FileNotFoundError), open(self.open(suffix), "rb") as file:
                 found[suffix] = os.fstat(file.fileno())
         return found
 
@@ -57,18 +59,20 @@ class DatabaseFiles(NamedTuple):
         files = {suffix: (s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for suffix, s in found.items()}
         if not wal_may_grow:
             return files
-        with suppress(FileNotFoundError), open(self._open("-wal"), "rb") as wal:
+        with suppress(FileNotFoundError), open(self.open("-wal"), "rb") as wal:
             return files.get(""), wal.read(WAL_HEADER_BYTES)
         return files.get(""), b""
 
     def _copy_file(self, suffix: str, copy: str | Path, until: float) -> None:
-        with open(self._open(suffix), "rb") as source, open(f"{copy}{suffix}", "wb") as target:
+        with open(self.open(suffix), "rb") as source, open(f"{copy}{suffix}", "wb") as target:
             for _ in range(0, os.fstat(source.fileno()).st_size, COPY_BYTES):  # ends even if the file keeps growing
                 if until and time.monotonic() > until:
                     raise TimeoutError
                 target.write(source.read(COPY_BYTES))
 
-    def _open(self, suffix: str) -> int:
+    def open(self, suffix: str) -> int:
+        if self.opener is not None:
+            return self.opener(self.path + suffix)
         return os.open(self.path + suffix, self.flags, dir_fd=self.dir_fd)
 
 

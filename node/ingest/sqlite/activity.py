@@ -18,28 +18,37 @@ class Activity:
         self._inotify = Inotify(cache_size=64, sync_timeout=0)
         folder, name = os.path.split(database)
         self._logs = {name + suffix for suffix in SQLITE_LOGS}
+        self._journal = f"{name}-journal"
+        self._is_between_logs = False
         self._written, self._overflow = Mask.MODIFY, Mask.Q_OVERFLOW
         try:
             # Without the deletions between them, the kernel would merge the creations.
-            self._inotify.add_watch(folder, Mask.CREATE | Mask.DELETE)
+            self._inotify.add_watch(folder, Mask.CREATE | Mask.DELETE | Mask.CLOSE_WRITE)
             self._inotify.add_watch(database, Mask.MODIFY)
         except OSError:
             self._inotify.close()
             raise
-        self._created = Mask.CREATE
+        self._created, self._deleted = Mask.CREATE, Mask.DELETE
 
-    def since(self) -> tuple[bool, int]:
-        """Return whether the database was written since the last call, and how many logs were created."""
-        written, created = False, 0
+    def since(self) -> tuple[bool, bool, int]:
+        """Return whether the database was written since the last call, whether without a log, and the logs created.
+
+        A journal describes only the writes before it is closed, because the next transaction overwrites it.
+        """
+        written, unlogged, created = False, False, 0
         for _ in range(EVENTS_MAX):
             event = self._inotify.sync_get()
             if event is None:
-                return written, created
+                return written, unlogged, created
             if self._overflow in event.mask:
                 break
-            written |= self._written in event.mask
-            created += self._created in event.mask and str(event.name) in self._logs
-        return True, EVENTS_MAX
+            if self._written in event.mask:
+                written, unlogged = True, unlogged or self._is_between_logs
+            elif (name := str(event.name)) in self._logs and self._created in event.mask:
+                created, self._is_between_logs = created + 1, False
+            elif name == self._journal or (name in self._logs and self._deleted in event.mask):
+                self._is_between_logs = True
+        return True, True, EVENTS_MAX
 
     def close(self) -> None:
         self._inotify.close()

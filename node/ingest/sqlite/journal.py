@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from storage.segments.format import PAGE_SIZES
@@ -35,9 +36,12 @@ def is_active(fd: int) -> bool:
     return os.pread(fd, len(MAGIC), 0) == MAGIC
 
 
-def nonce_of(fd: int) -> int:
-    """Return the random number that tells a journal from the next one in the same file, or 0 if it has ended."""
-    return int.from_bytes(os.pread(fd, 4, len(MAGIC) + 4))
+def names_other_file(path: str) -> bool:
+    """Whether a journal ends with the path of a super-journal, which SQLite would open and delete in a recovery."""
+    with suppress(FileNotFoundError), open(path, "rb") as file:
+        start = max(0, os.fstat(file.fileno()).st_size - len(MAGIC))
+        return is_active(file.fileno()) and os.pread(file.fileno(), len(MAGIC), start) == MAGIC
+    return False
 
 
 def read_journal(fd: int) -> Transaction | None:

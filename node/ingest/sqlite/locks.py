@@ -14,6 +14,7 @@ import sys
 PENDING = (1 << 30, 1)  # as (start, length): a writer waits for the readers to finish, and admits no new ones
 RESERVED = ((1 << 30) + 1, 1)  # a writer has begun a transaction
 SHARED = ((1 << 30) + 2, 510)  # readers lock it for reading, and a writer locks it while it changes the file
+WAL_WRITE = (120, 1)  # in the `-shm` file: a writer locks it until the wal-index has its commit
 CONNECTED = (128, 1)  # in the `-shm` file: every connection locks it for reading
 AVAILABLE = sys.platform == "linux"
 F_OFD_GETLK, F_OFD_SETLK = 36, 37  # from asm-generic/fcntl.h (Linux 3.15); conda-forge's Python lacks the names
@@ -27,18 +28,16 @@ def holder(fd: int, lock: tuple[int, int]) -> tuple[int, int]:
     return kind, process
 
 
-def has_exited(process: int) -> bool:
-    """Return whether a process from `holder` was visible, and has since exited and been reaped."""
-    try:
-        if process > 0:
-            os.kill(process, 0)
-    except OSError as error:  # PermissionError for another user's process
-        return isinstance(error, ProcessLookupError)
-    return False
-
-
 def is_exclusive(fd: int, lock: tuple[int, int]) -> bool:
     return holder(fd, lock)[0] == fcntl.F_WRLCK
+
+
+def is_known_exclusive(fd: int, lock: tuple[int, int]) -> bool:
+    """Like `is_exclusive`, but False on a system or a network file system that cannot tell."""
+    try:
+        return AVAILABLE and is_exclusive(fd, lock)
+    except OSError:
+        return False
 
 
 def try_lock(fd: int, lock: tuple[int, int]) -> bool:

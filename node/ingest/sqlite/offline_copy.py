@@ -3,6 +3,8 @@
 The files are copied without locks or shared memory. The copies are consistent if no file changed meanwhile. That is
 certain only if the files were also idle for a while before, because writes from another host can take a minute to
 become visible. SQLite then recovers the private copy from its log, as it does after a crash.
+
+With `journal_mode=MEMORY` or `OFF` there is no log, so a locked file may contain half a transaction and is not copied.
 """
 
 from __future__ import annotations
@@ -11,21 +13,25 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.checks import execute
 from node.ingest.sqlite.snapshot import (
     BUSY_SECONDS,
+    HEADER_BYTES,
     SnapshotError,
     SnapshotFacts,
     SourceBusyError,
     SourceDamagedError,
+    has_log_mode,
     snapshot_database,
     state_of,
 )
 from protocol.errors import Code
+from storage.blobstore.leases import OpenState, writer_of
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 
 QUIET_SECONDS = 120.0  # NFS clients cache file attributes for up to a minute
@@ -79,16 +85,51 @@ def copy_quiet(
             "hosts; set snapshot_host in the hosts file to the host that writes it"
         )
     try:
-        if not files.copy(temp_file, before):
-            raise InUseElsewhereError(f"{source} changed while it was copied; it can be copied once it is idle")
-        _recover(source, temp_file)
+        copy_files(files, before, temp_file)
         facts = snapshot_database(temp_file, destination, stop=stop)
         return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
     finally:
         remove_database(temp_file)
 
 
-def _recover(source: Path, temp_file: Path) -> None:
+def copy_files(
+    files: DatabaseFiles, before: dict[str, os.stat_result], copy: Path, *, wal_may_grow: bool = False
+) -> None:
+    """Copy a database's files as `DatabaseFiles.copy` does, and recover its last commit in the main file of the copy.
+
+    Raises SnapshotError and OSError. The caller removes the copy in any case.
+    """
+    if _is_locked(files) and not _has_own_log(files, before):
+        raise SourceBusyError(
+            f"{files.path} is locked and has no journal, so it may contain half a transaction; it is copied once it "
+            "is unlocked, and `PRAGMA journal_mode=WAL` avoids the wait"
+        )
+    if not files.copy(copy, before, wal_may_grow=wal_may_grow):
+        raise InUseElsewhereError(f"{files.path} changed while it was copied; it can be copied once it is idle")
+    if journal.names_other_file(f"{copy}-journal"):
+        raise SourceBusyError(
+            f"{files.path} is in a transaction of several databases; if its program has crashed, run that again"
+        )
+    _recover(files.path, copy)
+
+
+def _is_locked(files: DatabaseFiles) -> bool:
+    with open(files.open(""), "rb") as file:
+        return locks.is_known_exclusive(file.fileno(), locks.SHARED)
+
+
+def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool:
+    """Whether the writer that has locked a database keeps a log on disk. An earlier one may have left a journal."""
+    with open(files.open(""), "rb") as file:
+        if "-wal" in found and has_log_mode(file.read(HEADER_BYTES).ljust(HEADER_BYTES)):
+            return True
+    with suppress(FileNotFoundError), open(files.open("-journal"), "rb") as file:
+        is_newer = os.fstat(file.fileno()).st_mtime_ns >= found[""].st_mtime_ns
+        return journal.is_active(file.fileno()) or (is_newer and writer_of(file.fileno()) is not OpenState.NONE)
+    return False
+
+
+def _recover(source: str, temp_file: Path) -> None:
     """Apply the WAL or roll back the journal, which SQLite does on the first open for writing."""
     try:
         with closing(sqlite3.connect(temp_file)) as copy:

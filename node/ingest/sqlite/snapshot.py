@@ -234,7 +234,7 @@ class _Copy:
             self._backup("mode=ro&immutable=1", held=False)
             return state
         for _ in range(QUIET_TRIES):
-            if not _has_log_mode(header) or _log_exists(self.source):
+            if not has_log_mode(header) or _log_exists(self.source):
                 return None
             state = state_of(self.source)
             if not state.settled:
@@ -248,7 +248,7 @@ class _Copy:
     def _copy_in_use(self, header: bytes) -> SourceState:
         state = state_of(self.source)
         try:
-            self._backup("mode=ro", held=_has_log_mode(header))
+            self._backup("mode=ro", held=has_log_mode(header))
         except _RestartedTooOften:
             self._backup("mode=ro", held=True)
         return state
@@ -384,7 +384,7 @@ def _header(source: Path) -> bytes:
     return header
 
 
-def _has_log_mode(header: bytes) -> bool:
+def has_log_mode(header: bytes) -> bool:
     return header[18] == 2 or header[19] == 2  # the file format's write and read versions
 
 

@@ -6,11 +6,12 @@ The writer therefore never waits for the agent, and its checkpoints work as if t
 - A rollback journal, or a WAL that the program deletes at each close, exists only for milliseconds. Between two
   batches it is missed, which is a gap. During the lap that follows, the source is polled after every block and opens
   each log while it exists. The change counter, and inotify's count of created logs, prove that it has missed none.
+- A journal that is emptied or reused instead of deleted proves nothing, and neither does one in memory. With
+  `journal_mode=TRUNCATE`, `PERSIST`, `MEMORY` or `OFF`, or `locking_mode=EXCLUSIVE`, every write is therefore a gap.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import Iterator
@@ -20,7 +21,7 @@ from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.activity import Activity
 from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, NotADatabaseError, close_between_copies
-from node.ingest.sqlite.wal import OPEN_FLAGS, WORD, WalFollower, is_at
+from node.ingest.sqlite.wal import WORD, Opener, WalFollower, is_at, open_file
 from protocol.composites import Meta
 from protocol.replication.protected_copies import USED
 from storage.portable.sqlite_files import SQLITE_MAGIC
@@ -34,13 +35,13 @@ class DatabaseSource:
 
     content = SQLITE
 
-    def __init__(self, path: str) -> None:
-        self.path = path
+    def __init__(self, path: str, opener: Opener = open_file) -> None:
+        self.path, self._opener = path, opener
         self.page_bytes, self.size = 4096, 0
         self.changed = PageSet()
         self.gap, self.intact = True, False
         self.replaced = False  # another file has taken the path; the caller resets this
-        self.wal = WalFollower(path, self.changed)
+        self.wal = WalFollower(path, self.changed, opener)
         self._fd = self._journal = -1
         self._inode = 0
         self._stat = (0, 0, 0)
@@ -50,16 +51,11 @@ class DatabaseSource:
         self._created = 0  # logs that inotify has reported, and that are not in `_unopened` yet
         self._activity: Activity | None = None
         self._unopened: int | None = None  # logs that were created and not opened; None until the first poll
-        self._counter = self._known = 0  # the change counter at the last stable poll, and with the journals since
-        self._committers: set[int] = set()  # the processes that wrote those journals
+        self._counter = 0  # the change counter at the last stable poll
         self._deleted = 0  # journals of consecutive transactions since then that were read after their deletion
         self._written = False  # since then
-        self._missed = False  # a log, since then
+        self._missed = False  # a log, or a write that no log describes, since then
         self._had_wal = False
-        # With `locking_mode=EXCLUSIVE`, only the first of a series of commits raises the change counter.
-        self._unread: set[int] = set()  # the nonces of journals that were seen under a lock and not read, since then
-        self._read_nonce = 0
-        self._uncounted = False  # such a series may have ended unseen, since then
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -79,8 +75,6 @@ class DatabaseSource:
             if self._activity is not None:
                 self._activity.close()
                 self._activity, self._settled = None, self._aged
-            self._uncounted = True
-            self._unread.clear()
 
     def read_block(self, block: int) -> bytes:
         start = block * BLOCK_PAGES * self.page_bytes
@@ -107,12 +101,11 @@ class DatabaseSource:
     def poll(self) -> bool:
         self.intact, generation = False, self.wal.generation
         same_file = self._open()
-        header, (lock, process) = os.pread(self._fd, HEADER_BYTES, 0), locks.holder(self._fd, locks.SHARED)
-        locked = lock == fcntl.F_WRLCK
+        header, locked = os.pread(self._fd, HEADER_BYTES, 0), locks.is_exclusive(self._fd, locks.SHARED)
         # The logs are read between two checks for writes. A write in between counts for this poll and for the next.
         written = self._was_written() | self._overlapped
         news = self._follow_wal()
-        self._count_logs(news.opened + self._follow_journal(header, locked, process))
+        self._count_logs(news.opened + self._follow_journal())
         latest, file_bytes = os.pread(self._fd, HEADER_BYTES, 0), os.fstat(self._fd).st_size
         self._overlapped = self._was_written()
         written |= self._overlapped
@@ -127,9 +120,7 @@ class DatabaseSource:
         if stable:
             self.intact = self._measure(latest, file_bytes) and intact and same_file
             self._written = False
-            self._missed = self._uncounted = self._activity is None
-            self._unread.clear()
-            self._committers.clear()
+            self._missed = self._activity is None
             self.changed.update(self.wal.pages() if self.gap else ())
         return stable
 
@@ -138,7 +129,7 @@ class DatabaseSource:
         if self._fd >= 0 and os.stat(self.path).st_ino == self._inode:
             return True
         self.close()
-        self._fd = os.open(self.path, OPEN_FLAGS)
+        self._fd = self._opener(self.path)
         before, self._inode = self._inode, os.fstat(self._fd).st_ino
         if before != self._inode:
             self.gap, self.replaced = True, self.replaced or bool(before)
@@ -147,8 +138,9 @@ class DatabaseSource:
 
     def _was_written(self) -> bool:
         """Return whether a write to the database file since the last call cannot be ruled out."""
-        written, created = self._activity.since() if self._activity else (False, 0)
+        written, unlogged, created = self._activity.since() if self._activity else (False, False, 0)
         self._created += created
+        self._missed |= unlogged
         now_ns = time.time_ns()  # before the stat, which a pause of this thread would otherwise age
         status = os.fstat(self._fd)
         stat = (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
@@ -178,7 +170,7 @@ class DatabaseSource:
         if wal.fd < 0:
             known = wal.inode
             try:
-                wal.open(os.open(f"{self.path}-wal", OPEN_FLAGS))
+                wal.open(self._opener(f"{self.path}-wal"))
             except FileNotFoundError:
                 wal.forget()
             news.opened = wal.fd >= 0 and wal.inode != known
@@ -197,34 +189,22 @@ class DatabaseSource:
 
     # --- rollback journals ---
 
-    def _follow_journal(self, header: bytes, locked: bool, process: int) -> bool:
-        """Note the pages of the journal that is being committed or was just deleted. Return whether it is new."""
+    def _follow_journal(self) -> bool:
+        """Note the pages of a journal that was just deleted. Return whether a new one was opened."""
         if self._journal >= 0 and not is_at(self._journal, f"{self.path}-journal"):
-            if not self.gap and (ended := journal.read_journal(self._journal)) is not None:
+            ended = None if self.gap else journal.read_journal(self._journal)
+            if ended is not None and ended.counter == (self._counter + self._deleted) & WORD:
                 self._note_pages(ended)
-                self._deleted += ended.counter == (self._counter + self._deleted) & WORD
-            elif not self.gap:
-                self._missed = self._uncounted = True
+                self._deleted += 1
+            else:
+                self._missed = True
             os.close(self._journal)
             self._journal = -1
-        opened = False
         if self._journal < 0:
             with suppress(FileNotFoundError):
-                self._journal, opened = os.open(f"{self.path}-journal", OPEN_FLAGS), True
-        if self._journal < 0 or self.gap or self._uncounted:
-            return opened
-        nonce = journal.nonce_of(self._journal)
-        if locked and nonce not in (0, self._read_nonce):
-            self._unread.add(nonce)
-        # SQLite completes the journal before it writes the new change counter.
-        if locked and _counter_in(header) == (self._known + 1) & WORD:
-            committing = journal.read_journal(self._journal)
-            if committing is not None and committing.counter == self._known:
-                self._note_pages(committing)
-                self._known, self._read_nonce = _counter_in(header), nonce
-                self._unread.discard(nonce)
-                self._committers.add(process)
-        return opened
+                self._journal = self._opener(f"{self.path}-journal")
+                return True
+        return False
 
     def _note_pages(self, transaction: journal.Transaction) -> None:
         """Mark a transaction's pages as changed, and those that it may have appended after an unmeasured truncation."""
@@ -234,18 +214,12 @@ class DatabaseSource:
     def _without_wal(self, header: bytes) -> bool:
         """Decide whether the journals explain all writes to the database file. Return whether it can be read now."""
         if self._journal >= 0 and journal.is_active(self._journal) and not locks.is_exclusive(self._fd, locks.RESERVED):
-            self._uncounted = True  # also if the writer's process is not visible
             return False  # a crash has left half a transaction in the file
         if locks.is_exclusive(self._fd, locks.SHARED) or os.pread(self._fd, HEADER_BYTES, 0) != header:
             return False
-        counter = _counter_in(header)
-        commits = (counter - self._counter) & WORD
-        all_read = counter == self._known and not (self._uncounted or self._unread)
-        # Recovery undoes the commit of a writer that died in it, and the next commit reuses its change counter.
-        all_read &= not any(map(locks.has_exited, self._committers))
+        commits = (_counter_in(header) - self._counter) & WORD
         # A deleted journal may have been rolled back, and the one that exists now may have been used for a commit.
-        all_deleted = self._deleted == commits and self._journal < 0
-        explained = commits > 0 and not self._missed and (all_read or all_deleted)
+        explained = 0 < commits == self._deleted and self._journal < 0 and not self._missed
         if (self._written or commits) and (self._had_wal or not explained):
             self.gap = True
         self._deleted, self._had_wal = 0, False
@@ -262,14 +236,13 @@ class DatabaseSource:
             if len(header) < HEADER_BYTES or not header.startswith(SQLITE_MAGIC) or page_bytes not in PAGE_SIZES:
                 self.gap = True
                 raise NotADatabaseError(f"{self.path} is empty or is not a SQLite database")
-            stated = int.from_bytes(header[28:32]) if header[24:28] == header[92:96] else 0
-            pages = stated or file_bytes // page_bytes
+            pages = (stated_bytes(header) or file_bytes) // page_bytes
         same = page_bytes == self.page_bytes
         self.gap |= not same
         if not self.gap:
             self.changed.update(range(self.size // page_bytes, pages))
         self.page_bytes, self.size = page_bytes, pages * page_bytes
-        self._counter = self._known = _counter_in(header)
+        self._counter = _counter_in(header)
         return same
 
 
@@ -290,6 +263,12 @@ def used_meta(header: bytes, size: int) -> Meta:
         return ()
     free_bytes = int.from_bytes(header[36:40]) * _page_bytes(header)
     return ((USED, max(1, size - free_bytes)),)
+
+
+def stated_bytes(header: bytes) -> int:
+    """Return the size of a database according to its header, or 0 if that is not valid."""
+    is_valid = header[24:28] == header[92:96] and _page_bytes(header) in PAGE_SIZES
+    return int.from_bytes(header[28:32]) * _page_bytes(header) if is_valid else 0
 
 
 def _page_bytes(header: bytes) -> int:

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from node.ingest.pages import Outcome, PageReader, Pages, split
+from node.ingest.pages import BLOCK_PAGES, Outcome, PageReader, Pages, split
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_quiet
 from node.ingest.sqlite.snapshot import (
     OutpacedError,
@@ -26,19 +26,31 @@ from storage.portable.sqlite_files import remove_database
 ATTEMPT_SECONDS = 2.0
 
 
-class _FileSink:
+class FileSink:
+    """A `pages.Sink` that keeps a plain copy in an open file. It writes only what differs."""
+
     def __init__(self, fd: int) -> None:
         self._fd, self._page_bytes = fd, 0
+        self.writes = 0
 
     def begin(self, page_bytes: int) -> None:
         self._page_bytes = page_bytes
 
     def block(self, block: int, content: bytes, skipped: int) -> None:
-        self.pages(list(split(block, content, self._page_bytes, skipped)))
+        if skipped:
+            self.pages(list(split(block, content, self._page_bytes, skipped)))
+        else:
+            self._write(block * BLOCK_PAGES, content)
 
     def pages(self, pages: Pages) -> None:
         for page, content in pages:
-            if os.pwrite(self._fd, content, page * self._page_bytes) != len(content):
+            self._write(page, bytes(content))
+
+    def _write(self, page: int, content: bytes) -> None:
+        offset = page * self._page_bytes
+        if os.pread(self._fd, len(content), offset) != content:
+            self.writes += 1
+            if os.pwrite(self._fd, content, offset) != len(content):
                 raise SnapshotFailedError("there is no space for a snapshot; free some disk space")
 
 
@@ -76,8 +88,8 @@ def _copy_at_rest(live: DatabaseSource, destination: Path, stop: Callable[[], bo
 
 
 def _copy_live(live: DatabaseSource, temp_file: Path, destination: Path, stop: Callable[[], bool]) -> SnapshotFacts:
-    with temp_file.open("xb", buffering=0) as file:
-        reader = PageReader(live, _FileSink(file.fileno()))
+    with temp_file.open("x+b", buffering=0) as file:
+        reader = PageReader(live, FileSink(file.fileno()))
         outcome = reader.read(ATTEMPT_SECONDS, stop)
         file.truncate(reader.size)
     if outcome is Outcome.DONE:

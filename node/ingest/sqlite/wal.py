@@ -15,7 +15,7 @@ import fcntl
 import os
 import struct
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 
@@ -32,6 +32,8 @@ FIRST_READ_FRAMES = 4  # most polls find no new frame; each further read is twic
 WORD = 0xFFFFFFFF
 OPEN_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _INDEX = struct.Struct("=IIIBBHII8s8s8s")
+
+Opener = Callable[[str], int]  # opens a database or one of its sidecar files for reading, or raises OSError
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,10 @@ class Index:
     commits: int
     frames: int
     salts: bytes
+
+
+def open_file(path: str) -> int:
+    return os.open(path, OPEN_FLAGS)
 
 
 def is_at(fd: int, path: str) -> bool:
@@ -120,8 +126,8 @@ def valid_frames(raw: bytes, header: Header, previous: tuple[int, int]) -> np.nd
 class WalFollower:
     """Follows one `-wal` file through its generations, and adds the pages of each commit to `changed`."""
 
-    def __init__(self, database: str, changed: PageSet) -> None:
-        self._shm, self._changed = f"{database}-shm", changed
+    def __init__(self, database: str, changed: PageSet, opener: Opener = open_file) -> None:
+        self._shm, self._changed, self._opener = f"{database}-shm", changed, opener
         self.fd = self._shm_fd = -1
         self.inode = 0
         self.total_frames = 0  # in all generations
@@ -215,7 +221,7 @@ class WalFollower:
         if self._shm_fd < 0 or not is_at(self._shm_fd, self._shm):
             self._close_index()
             try:  # it stays open, because closing it would release the locks of this process's own copy through SQLite
-                self._shm_fd = os.open(self._shm, OPEN_FLAGS)
+                self._shm_fd = self._opener(self._shm)
             except (FileNotFoundError, PermissionError):
                 return None
         kind, process = locks.holder(self._shm_fd, locks.CONNECTED)
