@@ -159,7 +159,7 @@ def test_watches_share_the_checkpoints_of_their_job(fleet: LocalFleet, tmp_path:
     assert [row["name"] for row in fleet.ask("c", "watches")] == ["job", "job/host-1"]
     shutil.rmtree(tmp_path / "a/step-1")
     for step in ("step-2", "step-3"):
-        save(0, step, b"a"), save(1, step, b"b")
+        save(0, step, b"aaaa"), save(1, step, b"bbbb")  # as large as step-1, or that would be protected
     saves(fleet, "c", "watch/job", ("step-3", True), ("step-2", True))
     assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
 
