@@ -13,6 +13,7 @@ from hashlib import blake2b
 from random import Random
 
 from protocol.fleet import Fleet
+from protocol.scope import GuestScope
 from protocol.values import NodeId, StoreId
 from simulations.checks.losses import judge_storm
 from simulations.checks.optimizations import OptimizationRules
@@ -35,6 +36,7 @@ from simulations.workloads.faults import Faults
 from simulations.workloads.jobs import Jobs
 from simulations.workloads.operators import Operators
 from simulations.workloads.options import Options
+from simulations.workloads.runs import Runs
 from simulations.workloads.savers import Savers
 from simulations.workloads.script import Script
 from simulations.workloads.settled import start_settled
@@ -44,6 +46,7 @@ from simulations.workloads.workers import Workers
 
 POLL_MS = 1_000  # the interval of convergence checks
 STEADY_MS = 6_000  # the cluster must stay converged this long
+GUEST_DISK_BYTES = 40 << 30
 MIXED_STEADY_MS = 40_000  # older nodes keep retired records, so traffic is averaged over the rare comparisons with them
 
 
@@ -71,24 +74,29 @@ class World:
         links = Links(seed, chance, options.equal_latency_ms)
         network = Network(self.schedule, links, chance, bites)
         self.env = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
-        self.nodes: dict[NodeId, SimNode] = {}
-        self.env.folders = bool(options.trainers or options.directories or options.databases or options.jobs)
+        self.nodes: dict[NodeId, SimNode] = {}  # the members
+        self.guests: dict[NodeId, SimNode] = {}
+        self._build()
+        self._admit_guests()
+        everybody = self.nodes | self.guests
+        writers = (options.trainers, options.directories, options.databases, options.jobs, options.attempts)
+        self.env.folders = any(writers)
         self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
         self.env.optimizations = OptimizationRules(self.oracle)
-        self.env.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
+        self.env.streams = Streams(network, Random(f"{seed}/streams"), everybody)
         if options.budgets:
             self.env.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
-        self._build()
         users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
         self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
         self.writers = StreamWriters(self.env, self.nodes, options, seed)
         self.jobs = Jobs(self.env, self.nodes, options, seed)
+        self.runs = Runs(self.env, everybody, options, seed)
         self.faults = Faults(self.env, self.nodes, options, seed)
         self.operators = Operators(self.env, self.nodes, options, seed)
         self.script = Script(self.env, self.nodes, options.script)
         self.verdict = Verdict(self.env, self.nodes)
-        self.inspection = Inspection(self.env, self.nodes)
+        self.inspection = Inspection(self.env, everybody)
         self.settled_ms = 0
 
     def _build(self) -> None:
@@ -110,6 +118,18 @@ class World:
             self.env.network.join(node, self.fleet.domain(name))
             if not host.dial_address:
                 self.env.network.fault_state.deaf[name] = None
+            self.oracle.join(name, store, disk)
+
+    def _admit_guests(self) -> None:
+        for number in range(self.options.guests):
+            name = f"guest-{number}"
+            uuid = blake2b(f"{self.seed}/{name}".encode(), digest_size=16).digest()
+            store = StoreDisk(uuid, False, GUEST_DISK_BYTES, ephemeral=True)
+            disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name))
+            guest = self.guests[name] = SimNode(name, self.env, store, disk, Random(f"{self.seed}/{name}"))
+            guest.scope = GuestScope((), ("watch/*",), self.options.quota_bytes, f"token{number}")
+            self.env.network.join(guest, name)
+            self.env.network.fault_state.deaf[name] = None
             self.oracle.join(name, store, disk)
 
     def _versions(self) -> dict[NodeId, Version]:
@@ -142,6 +162,8 @@ class World:
 
     def start(self) -> None:
         """Start the nodes: all at once if the cluster starts converged, else one by one."""
+        for guest in self.guests.values():
+            self.schedule.after(0, guest.start)
         if self.options.settled:
             start_settled(self.nodes)
             return
@@ -158,6 +180,7 @@ class World:
             Savers(self.trainers.clients).schedule()
         self.writers.schedule()
         self.jobs.schedule()
+        self.runs.schedule()
         self.faults.schedule()
         self.operators.schedule()
         self.script.schedule()
@@ -170,6 +193,7 @@ class World:
         self.verdict.judge()
         self.writers.judge(self.verdict.living())
         self.jobs.judge(self.verdict.living())
+        self.runs.judge(self.verdict.living())
         self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):
             self.clients.judge()
@@ -203,4 +227,5 @@ class World:
         living = self.verdict.living()
         problems = self.verdict.unconverged() or self.inspection.membership(living)
         problems = problems or (self.trainers.unconverged() if self.trainers else [])
-        return problems or self.writers.unconverged(living) or self.jobs.unconverged(living)
+        problems = problems or self.writers.unconverged(living) or self.jobs.unconverged(living)
+        return problems or self.runs.unconverged(living)

@@ -90,6 +90,7 @@ class Oracle(retention.History):
         self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
         self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
+        self.documents: dict[str, tuple[Record, ...]] = {}  # the bucket's snapshots, by the name of their index
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
@@ -485,7 +486,8 @@ class Oracle(retention.History):
         for key, entry in self.disks[node].wal.items():
             record, apart = entry.record, self.conflict_copies.get(key, entry.record)
             forgotten = named.keys().isdisjoint((key, apart.key)) and key not in self.disks[node].released
-            if forgotten and self.copies(record) < self.needed(record) and not self.superseded(record):
+            is_safe = self.copies(record) >= self.needed(record) or self.rests_in_bucket(record.digest)
+            if forgotten and not is_safe and not self.superseded(record):
                 self.violation(f"{node} shut down without listing {record.name}, which is not durable")
 
     def vanished(self, node: NodeId) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from protocol.composites import Position, position_of, retired_epoch, retirement_name, retirement_of
+from protocol.holds import HELD, hold_of
 from protocol.names import OWN_FOLDER, called, is_composite
 from protocol.values import NO_DIGEST, Digest, NodeId, Record
 from simulations.checks.oracle import Oracle
@@ -149,14 +150,14 @@ class SnapshotRules:
                 if file.digest in self.digests and not path.startswith(f"{OWN_FOLDER}/"):
                     oracle.violation(f"{node} has published a part of a stream at {path}")
 
-    def garbage(self, node: NodeId, disk: LocalDisk) -> list[str]:
+    def garbage(self, node: NodeId, disk: LocalDisk, clock_ms: int = 0) -> list[str]:
         """Describe the retired records and the unreferenced parts that a node of this release still has.
 
         A node that has rejoined keeps all its files, because it no longer knows their records.
         """
         catalog, problems = disk.catalog, []
         records = [record for record in catalog.tables.records.values() if is_composite(record.name)]
-        if retired := [record for record in records if is_retired_on(disk, record)]:
+        if retired := [record for record in records if is_retired_on(disk, record, clock_ms)]:
             problems.append(f"{node} still lists {len(retired)} retired records, such as {retired[0].name}")
         places = (place for place in catalog.tables.places.values() if place.digest in self.digests and disk.known)
         if unreferenced := [place.path for place in places if not catalog.sharers(place.digest)]:
@@ -167,11 +168,15 @@ class SnapshotRules:
         return problems
 
 
-def is_retired_on(disk: LocalDisk, record: Record) -> bool:
-    """Whether the newest retirement in a manifest applies to a part or an index."""
+def is_retired_on(disk: LocalDisk, record: Record, clock_ms: int = 0) -> bool:
+    """Whether the newest retirement in a manifest applies to a part or an index, and no hold overrides it."""
     stream, (epoch, number) = called(record.name), position_of(record.name)
     retirement = retirement_of(next(iter(disk.catalog.versions(retirement_name(stream, epoch))), None))
     if retirement is None or not retirement.lists(number):
+        return False
+    held = [name for name in disk.catalog.tables.names if name.startswith(f"{HELD}/{stream}/{epoch}/")]
+    holds = (hold_of(disk.catalog.versions(name)[0]) for name in held)
+    if any(hold is not None and hold.is_active(clock_ms) and hold.keeps(number) for hold in holds):
         return False
     later = (name for name in disk.catalog.tables.names if name.startswith(f"spore-index/{stream}/{epoch}/"))
     return retirement.through is None or all(position_of(name).number <= retirement.through for name in later)

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
-from protocol.events import Challenged, DialFailed, Event, Received, SessionDown, SessionUp
+from protocol.events import Challenged, DialFailed, Event, GuestUp, Received, SessionDown, SessionUp
 from protocol.messages import Hello, Message
+from protocol.scope import GuestScope
 from protocol.values import NodeId
 from simulations.engine.frames import Frames
 from simulations.engine.links import RETRANSMIT_MS, Cut, FaultState, Links
@@ -31,6 +32,7 @@ class Endpoint(Protocol):
     up: bool
     stalled: bool
     newer: bool
+    scope: GuestScope | None
 
     def handle(self, event: Event) -> None: ...
 
@@ -227,7 +229,8 @@ class Network:
             return
         self._views[at][peer] = session
         session.lives[at] = hello.instance
-        self.nodes[at].handle(SessionUp(peer, self.frames.hello(hello, self.nodes[peer].newer)))
+        decoded, scope = self.frames.hello(hello, self.nodes[peer].newer), self.nodes[peer].scope
+        self.nodes[at].handle(SessionUp(peer, decoded) if scope is None else GuestUp(peer, decoded, scope))
 
     def connected(self, a: NodeId, b: NodeId) -> bool:
         """Whether either end believes that it has a session with the other."""

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage, Fleet
 from protocol.names import called, is_composite
+from protocol.streams import backup_retention
+from protocol.streams.backup_retention import Backup, Document, PartObject
 from protocol.values import Record, RecordKey
 from simulations.engine.rng import between
 
@@ -73,10 +75,34 @@ class Uploader:
             new = [record for record in records if record.key not in self.verified]
             if new and all(oracle.in_bucket(record.digest) or node.reads(record.digest) for record in new):
                 oracle.bucket |= {record.key: record for record in new}
+                oracle.documents[index.name] = tuple(records)
                 node.crash_point("crash_after_upload")
                 self.verified |= dict.fromkeys(record.key for record in new)
                 node.count_hit("snapshot_backed_up")
                 node.handle(BackupVerified(BUCKET, tuple(record.key for record in new)))
+        self._prune(stream)
+
+    def _prune(self, stream: str) -> None:
+        """Delete the documents and parts of a stream that the backup's rules no longer keep."""
+        oracle, epochs = self.node.env.oracle, self.node.core.streams.epochs(stream)
+        stored = [r for r in oracle.bucket.values() if is_composite(r.name) and called(r.name) == stream]
+        objects = {record.digest.hex(): PartObject(record.digest.hex(), record.digest, 0) for record in stored}
+        documents = []
+        for name, records in oracle.documents.items():
+            keys = frozenset(record.digest.hex() for record in records)
+            if called(name) == stream:
+                is_complete = keys <= objects.keys()
+                documents.append(Document(name, records, keys, is_complete, is_complete))
+        documents.sort(key=lambda document: document.index.order, reverse=True)
+        backup = Backup(tuple(documents), tuple(objects.values()))
+        surplus = backup_retention.surplus_documents(epochs, backup)
+        parts = backup_retention.surplus_parts(epochs, backup, surplus, (), 0)
+        for name in surplus:
+            self.node.count_hit("backup_pruned")
+            del oracle.documents[name]
+        for record in stored:
+            if record.digest.hex() in parts:
+                del oracle.bucket[record.key]
 
     def lose(self, everything: bool) -> None:
         """Delete one or all of this node's objects from the bucket. The node notices at once and uploads again."""

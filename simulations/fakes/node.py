@@ -32,6 +32,7 @@ from protocol.events import (
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.names import OWN_FOLDER, private_facts
+from protocol.scope import GuestScope
 from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
@@ -86,6 +87,7 @@ class SimNode:
         self.disk = disk
         self.random = random
         self.version = version
+        self.scope: GuestScope | None = None  # from its certificate, if it is a guest
         self.blobstore = self._new_blobstore()
         self.watcher = version.watcher(self)
         self.uploader = Uploader(self)
@@ -149,6 +151,8 @@ class SimNode:
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
         core = partial(NodeCore, many_rows=self.env.many_rows) if self._serves_tables() else self.version.core
+        if self.scope is not None:
+            core = partial(NodeCore, scope=self.scope)
         self.core = core(
             self.name, self.store.store, self.env.fleet, self.disk.catalog, Random(seed), self.disk.boots, base
         )
@@ -305,6 +309,11 @@ class SimNode:
     def clock_ms(self) -> int:
         """The wall clock at startup plus monotonic time, so that it never jumps while the process runs."""
         return EPOCH_MS + self.env.schedule.now_ms + self._anchor_ms
+
+    def skip_time(self, duration_ms: int) -> None:
+        """Advance the clock without any events, whether or not the agent runs."""
+        self.clock_offset_ms += duration_ms
+        self._anchor_ms += duration_ms
 
     # --- the core ---
 

@@ -14,7 +14,9 @@ from protocol.clock import SCANNED_MAX
 from protocol.core import NodeCore
 from protocol.gossip.anti_entropy import TRIED_MAX
 from protocol.gossip.members import MEMBERS_MAX
+from protocol.holds import HELD
 from protocol.replication import repair
+from protocol.streams.leases import LEASES
 from protocol.swim import dissemination, state
 from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
@@ -135,8 +137,11 @@ class Inspection:
                 self._stamped(node, member.seq, member.node)
 
     def _stamped_version(self, node: NodeId, record: Record) -> None:
-        """Check that a timestamp is unique, unless it is ahead of the node's clock, which may reach it later."""
-        if record.hlc <= self.nodes[node].core.ctx.clock.last:
+        """Check that a timestamp is unique, unless it is ahead of the node's clock, which may reach it later.
+
+        The timestamp of a lease is its term, and that of a hold may be chosen to outrank a guest's record.
+        """
+        if record.hlc <= self.nodes[node].core.ctx.clock.last and not record.name.startswith((LEASES, HELD)):
             self._stamped(node, record.hlc, record.key)
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:

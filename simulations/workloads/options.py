@@ -33,6 +33,11 @@ class Options:
     directories: int = 0  # watched directories (see stream_writers.py)
     databases: int = 0  # live databases that are replicated as streams
     jobs: int = 0  # training runs on several hosts (see jobs.py)
+    attempts: int = 0  # of `spore run` under one name (see runs.py)
+    guests: int = 0  # further nodes, which may write only watched directories
+    quota_bytes: int = 100 * GIB  # of each guest
+    intruder: bool = False  # the last guest makes the last attempt, and tries to end the run's history
+    clock_error_ms: int = 0  # the largest difference between the clocks of a run's machines
     save_bytes: int = 0  # the size of each save of jobs that keep them all and fill the disks; 0: drawn from the seed
     broadcasts: bool = True  # users also write kinds that are replicated to every node
     large_share: float = 0.15  # the share of large artifacts; a fifth of those are ingested by reference
@@ -331,6 +336,38 @@ def shards(random: Random, nodes: int | None) -> Options:
         return replace(options, busy_ms=19_000, script=(Action("isolate", 3_000, 18_000),))
     if variant < 0.2:  # the stores have space for about four checkpoints
         return replace(options, busy_ms=14_000, capacity_bytes=96 * MIB, save_bytes=7 * MIB)
+    return options
+
+
+def runs(random: Random, nodes: int | None) -> Options:
+    """The attempts of one run on a small cluster. As in `shards`, few faults per seed keep the seeds cheap."""
+    faults = (fault for fault in SWARM_WEIGHTS if fault[0] not in ("clock", "set_back"))
+    options = Options(
+        nodes=nodes or random.choice((3, 3, 3, 4, 4, 4, 4, 5)),
+        busy_ms=random.choice((5_000, 8_000, 12_000)),
+        operations=0,
+        attempts=random.randint(3, 7),
+        guests=random.choice((0, 0, 1)),
+        settled=True,
+        capacity_bytes=2 * GIB,
+        faults_per_second=random.choice((0.0, 0.0, 0.15)),
+        loss=random.choice((0.0, 0.0, 0.0, 0.002)),
+        disk_trouble=random.choice((0.0, 0.0, 0.0, 0.03)),
+        weights=tuple(fault for fault in faults if random.random() < 0.4),
+        clock_error_ms=random.choice((0, 60_000, 40 * 60_000, 10 * 3_600_000)),
+        shape=Shape(ephemeral_share=random.choice((0.0, 0.3)), domains=random.randint(1, 2)),
+    )
+    if random.random() < 0.25:  # long enough to replace a machine that is cut off
+        options = replace(options, busy_ms=22_000)
+    if options.clock_error_ms > 3_600_000:  # members refuse a guest whose clock is an hour ahead
+        return replace(options, guests=0)
+    variant = random.random()
+    if variant < 0.05:  # the holders have space for four checkpoints
+        return replace(options, nodes=nodes or 3, guests=1, busy_ms=30_000, capacity_bytes=96 * MIB, save_bytes=7 * MIB)
+    if variant < 0.1:  # and here the quota has
+        return replace(options, guests=1, busy_ms=30_000, quota_bytes=4 * MIB, save_bytes=900_000)
+    if variant < 0.25:
+        return replace(options, guests=options.guests + 1, intruder=True)
     return options
 
 

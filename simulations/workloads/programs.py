@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from protocol.effects import Answer
 from protocol.events import Await, Declare, Inherit, Put
@@ -15,8 +16,10 @@ from simulations.fakes.node import SimNode
 
 WAIT_MS = 20_000  # the longest that a program waits for copies
 
+T = TypeVar("T")
 Event = Put | Inherit | Declare | Await
 Program = Generator[Sequence[Event] | int, list[Answer], None]
+Step = Generator[Sequence[Event] | int, list[Answer], T]  # a part of a program, with a result
 
 
 class RefusedError(Exception):

@@ -1,4 +1,4 @@
-"""The data that simulated stream writers protect: a watched directory and a live database, as lists of pieces."""
+"""The data that simulated stream writers protect: directories and live databases, as lists of pieces."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Directory:
     """Packs of small files, large checkpoints, and one page of the listing."""
 
     PAUSE_MS = (400, 3_000)
-    KEPT = 2  # snapshots
+    KEPT = 2  # the snapshots that its policy keeps at least
     PRUNE_CHANCE = 0.8  # after each snapshot
 
     def __init__(self, random: Random, pieces: Collection[Piece] = ()) -> None:
@@ -63,11 +63,17 @@ class Directory:
         """Do nothing: no later snapshot needs this index."""
 
 
+class DirectoryArtifact(Directory):
+    """A directory of many files that a user puts again and again."""
+
+    KEPT = 3
+
+
 class Database(Directory):
     """A base, merged segments, and the latest segments, each of which is an index that later ones need."""
 
     PAUSE_MS = (150, 700)
-    KEPT = 3
+    KEPT = 1
     PRUNE_CHANCE = 0.3
 
     def change(self) -> None:

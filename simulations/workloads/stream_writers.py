@@ -8,10 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from random import Random
 
-from protocol.effects import Referenced, Source
-from protocol.events import Await, CatchUp, Declare, Put
+from protocol.composites import position_of
+from protocol.effects import Answer, Referenced, Source
+from protocol.events import Await, CatchUp, Put
 from protocol.names import held_path
-from protocol.streams import pruning
+from protocol.streams import live_expiry, pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import Digest, NodeId, Record
 from simulations.checks.snapshots import SnapshotRules
@@ -19,8 +20,9 @@ from simulations.engine.disks import LocalDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.workloads.options import Options
-from simulations.workloads.programs import WAIT_MS, Program, RefusedError, accepted, declare, run_program
-from simulations.workloads.sources import Database, Directory, Piece
+from simulations.workloads.policies import described, policy_of
+from simulations.workloads.programs import WAIT_MS, Program, RefusedError, Step, accepted, declare, run_program
+from simulations.workloads.sources import Database, Directory, DirectoryArtifact, Piece
 
 POLL_MS = 1_000  # between checks of the disks, of restarted agents, and of an idle writer's snapshot
 FIRST_MS = 3_000  # a node waits this long to hear of a stream before it writes
@@ -28,6 +30,7 @@ COLLECT_MS = 15_000  # the agent waits an hour
 ALL_COLLECT_MS = 200_000  # this long after the faults, all nodes collect, because random choice may never pick one
 MOVES_MAX = 4  # per stream
 DELETION_CHANCE = 0.25  # per stream
+EXPIRY_MS = 8_000  # after a database has expired, until two clocks agree on that
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +58,13 @@ class StreamWriters:
         self.jobs: list[Job] = []
         self._pieces: dict[Digest, Piece] = {}
         self._sources: dict[str, type[Directory]] = {f"watch/run{n}": Directory for n in range(options.directories)}
-        self._sources |= {f"file/games{n}.db": Database for n in range(options.databases)}
+        if options.directories > 1 and self.random.random() < 0.5:
+            del self._sources["watch/run1"]
+            self._sources["file/data"] = DirectoryArtifact
+        self._expiry_ms = options.shape.expire_seconds * 1_000 if options.databases else 0
+        kind = "checkpoint" if self._expiry_ms else "file"
+        self._sources |= {f"{kind}/games{n}.db": Database for n in range(options.databases)}
+        self._written_ms: dict[str, int] = {}  # when each epoch last got a snapshot
         env.heads = self.heads
 
     def schedule(self) -> None:
@@ -135,6 +144,24 @@ class StreamWriters:
             if not job.closed and job.node.is_ready() and job.life != job.node.life:
                 job.node.count_hit("stream_restarted")
                 self._start(job)
+        for node in self._ready() if self._expiry_ms else ():
+            for stream in self._sources:
+                self._expire(node, stream)
+
+    def _expire(self, node: SimNode, stream: str) -> None:
+        """Let a node apply `expire_after` to a database, as `node.live.replicas` does."""
+        view = node.core.streams
+        for newest in view.snapshots(stream)[:1]:
+            run_program(node, declare(live_expiry.state_time(view, newest)))
+            if live_expiry.has_expired(view, newest):
+                written_ms = max(self._written_ms.get(epoch, 0) for epoch in view.epochs(stream))
+                if self.env.schedule.now_ms - written_ms < self._expiry_ms:
+                    self.oracle.violation(f"{node.name} deletes {stream} as expired, and it has a recent snapshot")
+                node.count_hit("stream_expired")
+                self.rules.deleting(stream, node.disk, node.store)
+                run_program(node, declare(pruning.delete_stream(view, stream)))
+                for job in self.jobs:
+                    job.closing |= job.stream == stream
 
     # --- running programs ---
 
@@ -159,11 +186,11 @@ class StreamWriters:
                     is_changed = False
                 except (RefusedError, MissingPartsError):
                     is_changed = True
-            events = self._prune(job, writer) if not is_busy or self.random.random() < source.PRUNE_CHANCE else []
-            job.settled = not (is_busy or is_changed or events)
-            yield events
+            is_due = not is_busy or self.random.random() < source.PRUNE_CHANCE
+            answers = (yield from self._prune(job, writer)) if is_due else []
+            job.settled = not (is_busy or is_changed or answers)
             yield self.random.randint(*source.PAUSE_MS) if is_busy else POLL_MS
-        while any(answer.error for answer in (yield self._prune(job, writer, ended=True))):
+        while any(answer.error for answer in (yield from self._prune(job, writer, ended=True))):
             yield POLL_MS
         job.closed = True
 
@@ -187,11 +214,13 @@ class StreamWriters:
             node.count_hit("parts_inherited")
         accepted((yield inherits))
         index = source.index()
-        put = writer.index(*self._content(node, index), needs, disposable=index.disposable)
+        put = writer.index(*self._content(node, index), needs, described(source, job.head), index.disposable)
+        began_ms = self.env.schedule.now_ms
         self.rules.committing(put.name, node.name, (*needs, index.digest), self._parent(writer, put))
         (answer,) = accepted((yield [put]))
         assert answer.record is not None
         writer.committed(answer.record)
+        self._written_ms[position_of(put.name).epoch] = began_ms
         job.head, job.stored = answer.record, {*needs, index.digest}
         source.committed(index)
         if self.random.random() < 0.3:
@@ -224,15 +253,19 @@ class StreamWriters:
             core.streams.note_durable(index)
             self.rules.reported_durable(index)
 
-    def _prune(self, job: Job, writer: EpochWriter, ended: bool = False) -> list[Declare]:
+    def _prune(self, job: Job, writer: EpochWriter, ended: bool = False) -> Step[list[Answer]]:
+        decisions, policy = policy_of(job.source, job.node.core.streams, job.stream, writer.head)
+        if decisions:
+            job.node.count_hit("snapshot_protected")
+        answers = (yield decisions) if decisions else []
         head, keep = writer.head, job.source.KEPT
         if head is not None:
             recent = [index for index in job.node.core.streams.snapshots(job.stream) if index.origin == job.node.name]
-            for index in filter(job.node.core.streams.is_durable, recent[:keep]):
+            for index in filter(job.node.core.streams.is_durable, recent[: max(keep, 2)]):
                 job.node.count_hit("snapshot_durable")
                 self.rules.reported_durable(index)
             self.rules.pruning(head, keep)
-        return writer.prune(lambda snapshots: snapshots[:keep], ended)
+        return answers + (yield writer.prune(policy, ended))
 
     # --- the end of the run ---
 
@@ -241,7 +274,9 @@ class StreamWriters:
         jobs = [job for job in self.jobs if not job.closed]
         problems = [f"the writer of {job.stream} on {job.node.name} is not done" for job in jobs if not job.settled]
         for node in (node for node in living if node.is_recent and self._sources):
-            problems += self.rules.garbage(node.name, node.disk)
+            problems += self.rules.garbage(node.name, node.disk, node.clock_ms())
+        if self._expiry_ms and self.env.schedule.now_ms < self.options.busy_ms + self._expiry_ms + EXPIRY_MS:
+            problems.append("the databases have not expired yet")
         return problems or [problem for job in jobs for problem in self._problems_of(job)]
 
     def _problems_of(self, job: Job) -> list[str]:
@@ -256,7 +291,12 @@ class StreamWriters:
         listed = [each for each in self.rules.snapshots.values() if catalog.versions(each.name)]
         line = [each for each in snapshot.lineage() if each in listed]
         whole = [each for each in line if job.node.core.streams.whole(catalog.versions(each.name)[0])]
-        staying = [*whole[: job.source.KEPT], *(each for each in listed if each not in line)]
+        _, policy = policy_of(job.source, job.node.core.streams, job.stream, job.head)
+        kept = policy([catalog.versions(each.name)[0] for each in whole])
+        holds = job.node.core.streams.retirements.holds(job.stream)
+        held = [hold.position for hold in holds if hold.is_active(job.node.clock_ms())]
+        staying = [*(self.rules.snapshots[index.name] for index in kept), *(e for e in listed if e not in line)]
+        staying += [each for each in line if each.position in held]
         # A node that rejoins after months replicates its unsent snapshots, whose retirements have expired by then.
         staying += [each for each in line if (each.writer, each.digests[-1]) in oracle.brought]
         needed = {digest for each in staying for digest in each.digests}

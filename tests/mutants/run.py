@@ -52,6 +52,7 @@ from runtime import RUNTIME_MUTANTS
 from safety import SAFETY_MUTANTS
 from shared_roots import SHARED_ROOT_MUTANTS
 from shares import SHARE_MUTANTS
+from simulated_runs import SIMULATED_RUN_MUTANTS
 from simulated_shares import SIMULATED_SHARE_MUTANTS
 from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
 from small_files import SMALL_FILE_MUTANTS
@@ -92,6 +93,7 @@ ALL = (
     *WATCH_MUTANTS,
     *DIRECTORY_MUTANTS,
     *STREAM_MUTANTS,
+    *SIMULATED_RUN_MUTANTS,
     *SIMULATED_SHARE_MUTANTS,
     *SHARE_MUTANTS,
     *SHARED_ROOT_MUTANTS,

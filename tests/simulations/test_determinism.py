@@ -17,6 +17,7 @@ SEEDS = {
     "half-upgraded": (4,),
     "streams": (32,),
     "shards": (2,),
+    "runs": (2,),
 }
 PROGRAM = f"""
 from simulations import run

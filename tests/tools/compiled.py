@@ -44,7 +44,8 @@ def compile_here() -> None:
 
 def traces(folder: Path) -> str:
     """Return the trace hashes of a few seeds of the main scenarios, run with the code in `folder`."""
-    cases = [(scenario, seed) for scenario in ("swarm", "safety", "streams", "shards") for seed in range(1, 6)]
+    scenarios = ("swarm", "safety", "streams", "shards", "runs")
+    cases = [(scenario, seed) for scenario in scenarios for seed in range(1, 6)]
     cases.append(("shards", 844))  # its hosts save into one directory, which few seeds do
     line = f"from simulations import run; print(*(run(scenario, seed=seed).trace_hash for scenario, seed in {cases}))"
     return subprocess.run([sys.executable, "-c", line], cwd=folder, capture_output=True, text=True, check=False).stdout

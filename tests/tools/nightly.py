@@ -27,7 +27,7 @@ from tests.benchmarks import bench_agreement, bench_simulated_shares, bench_swim
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
 CHUNK = 20  # seeds per task
-MAIN_SCENARIOS = ("swarm", "safety", "streams", "shards")  # each runs all the seeds
+MAIN_SCENARIOS = ("swarm", "safety", "streams", "shards", "runs")  # each runs all the seeds
 SCENARIOS = (
     "partition",
     "spot-storm",

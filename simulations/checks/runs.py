@@ -1,0 +1,251 @@
+"""The oracle's rules for the history of a run. It knows the true step of every checkpoint, and reads the disks.
+
+- The best progress that was reported durable stays restorable for seven days.
+- Every node chooses the snapshot that the last successful attempt ended with, or one of a later attempt.
+- An attempt that has caught up with the cluster loses its lease only to a later one that has too.
+- A held snapshot stays whole.
+- A deleted run does not return, unless a user undoes the deletion.
+- Few checkpoints are kept besides the last saves.
+
+A snapshot need not stay if faults destroy as many copies of a part as its policy asks for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from protocol.composites import position_of
+from protocol.names import is_composite
+from protocol.values import Digest, NodeId, Record
+from simulations.checks.oracle import Oracle
+from simulations.checks.snapshots import SnapshotRules
+from simulations.engine.disks import LocalDisk
+
+WEEK_MS = 7 * 24 * 3_600_000
+EXTRA_MAX = 4  # checkpoints besides the last saves and the held ones
+
+
+@dataclass(frozen=True, slots=True)
+class Save:
+    path: str
+    step: int
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """The true content of a run's directory, without torn checkpoints."""
+
+    saves: tuple[Save, ...]  # oldest first
+    other_files: Digest
+    log_lines: int
+
+    @property
+    def progress(self) -> int:
+        return max((save.step for save in self.saves), default=0)
+
+    @property
+    def digests(self) -> tuple[Digest, ...]:
+        return (self.other_files, *(save.digest for save in self.saves))
+
+
+EMPTY = Content((), b"", 0)
+
+
+@dataclass(frozen=True, slots=True)
+class TrueAttempt:
+    """An attempt or a rollback. One that had not caught up has the `rank` of the lease that it knew."""
+
+    token: str
+    node: NodeId
+    rank: int
+    has_caught_up: bool
+    knew: str  # the token of the lease that it replaced
+
+
+@dataclass(slots=True, eq=False)
+class RunSnapshot:
+    name: str
+    attempt: TrueAttempt
+    content: Content
+    digests: tuple[Digest, ...]  # the last is its index's
+    parent: RunSnapshot | None
+
+    def lineage(self) -> Iterator[RunSnapshot]:
+        each: RunSnapshot | None = self
+        while each is not None:
+            yield each
+            each = each.parent
+
+    @property
+    def root(self) -> RunSnapshot:
+        return list(self.lineage())[-1]
+
+    def __str__(self) -> str:
+        return f"{position_of(self.name)} (step {self.content.progress}, by {self.attempt.node})"
+
+
+class RunRules:
+    def __init__(self, oracle: Oracle, stream: str, clock_error_ms: int) -> None:
+        self.oracle, self.stream = oracle, stream
+        self.parts = SnapshotRules(oracle)
+        self.snapshots: dict[str, RunSnapshot] = {}  # by the name of the index
+        self.attempts: dict[str, TrueAttempt] = {}  # by token
+        self.held: dict[str, RunSnapshot] = {}  # by label
+        self.wanted: list[RunSnapshot] = []  # those that a user ever asked to hold
+        self.skipped_ms = 0  # the time that has passed without events
+        self._protected_ms = WEEK_MS - clock_error_ms
+        self._best: RunSnapshot | None = None
+        self._best_until_ms = 0
+        self._floor: RunSnapshot | None = None  # no node may choose a snapshot from before this one
+        self._floor_rank = 0
+        self._deleted: list[RunSnapshot] = []  # the first snapshot of each deleted line
+        self._was_attacked = False
+
+    def _now_ms(self) -> int:
+        return self.oracle.schedule.now_ms + self.skipped_ms
+
+    # --- what attempts do ---
+
+    def began(self, token: str, node: NodeId, has_caught_up: bool, knew: str) -> TrueAttempt:
+        inherited = self.attempts[knew].rank if knew in self.attempts else 0
+        rank = len(self.attempts) + 1 if has_caught_up else inherited
+        self.attempts[token] = TrueAttempt(token, node, rank, has_caught_up, knew)
+        return self.attempts[token]
+
+    def committing(
+        self, name: str, attempt: TrueAttempt, content: Content, digests: tuple[Digest, ...], parent: Record | None
+    ) -> None:
+        self.parts.committing(name, attempt.node, digests, "")
+        self.snapshots[name] = RunSnapshot(
+            name, attempt, content, digests, self.snapshots[parent.name] if parent else None
+        )
+
+    def reported_durable(self, index: Record) -> None:
+        if self.parts.snapshots[index.name].promised:
+            return
+        self.parts.reported_durable(index)
+        snapshot = self.snapshots[index.name]
+        if self._is_deleted(snapshot):
+            return
+        if snapshot.attempt.has_caught_up and snapshot.attempt.rank >= self._floor_rank:
+            self._floor, self._floor_rank = snapshot, snapshot.attempt.rank
+        if self._best is not None and self._now_ms() < self._best_until_ms and not self._is_deleted(self._best):
+            best = self._best.content.progress
+        else:  # older protected snapshots may fill all places, and expire before this one would
+            best = max((each.content.progress for each in self._restorable() if not self._is_deleted(each)), default=0)
+        if snapshot.content.progress >= max(1, best):
+            self._best, self._best_until_ms = snapshot, self._now_ms() + self._protected_ms
+
+    def succeeded(self, attempt: TrueAttempt, index: Record, is_durable: bool = True) -> None:
+        """Note that an attempt exited with 0 or 75, or that a user went back to a snapshot, which may lack copies."""
+        snapshot = self.snapshots[index.name]
+        if attempt.rank < self._floor_rank:
+            self.oracle.violation(f"{attempt.node} ended the run with {snapshot}, although it had gone on elsewhere")
+            return
+        self._floor = snapshot if is_durable else None
+        self._floor_rank = attempt.rank
+
+    def displaced(self, attempt: TrueAttempt, token: str) -> None:
+        """Check the attempt that has stopped another one. Of two that began unaware of each other, either may win."""
+        winner = self.attempts.get(token)
+        if winner is None or not attempt.has_caught_up:
+            return
+        if winner.rank < attempt.rank and (not winner.has_caught_up or self._knew(attempt, winner)):
+            self.oracle.violation(f"an outdated attempt on {winner.node} stopped the attempt on {attempt.node}")
+
+    def _knew(self, attempt: TrueAttempt, earlier: TrueAttempt) -> bool:
+        token = attempt.knew
+        while token in self.attempts and token != earlier.token:
+            token = self.attempts[token].knew
+        return token == earlier.token
+
+    def attacked(self) -> None:
+        """Note that a guest turns hostile. It may choose the current snapshot, and only its quota bounds its own."""
+        self._was_attacked = True
+
+    def deleting(self, known: list[Record]) -> list[RunSnapshot]:
+        """Note that a user deletes the lines of these snapshots. Returns what `undeleted` needs."""
+        self.check()
+        roots = [self.snapshots[index.name].root for index in known]
+        self._deleted += roots
+        return roots
+
+    def undeleted(self, roots: list[RunSnapshot]) -> None:
+        self._deleted = [root for root in self._deleted if root not in roots]
+
+    def _is_deleted(self, snapshot: RunSnapshot) -> bool:
+        return bool(self._deleted) and snapshot.root in self._deleted
+
+    def lists(self, node: NodeId, snapshots: list[Record], certain: list[RunSnapshot]) -> None:
+        """Check that a node shows no snapshot of the lines whose deletion has certainly been committed."""
+        for snapshot in (self.snapshots[index.name] for index in snapshots):
+            if snapshot.root in certain:
+                self.oracle.violation(f"{node} shows {snapshot} of a deleted run")
+
+    def chose(self, node: NodeId, index: Record | None) -> None:
+        """Check the snapshot that an up-to-date node would restore."""
+        floor, chosen = self._floor, self.snapshots[index.name] if index else None
+        if floor is None or self._was_attacked or self._is_destroyed(floor) or self._is_deleted(floor):
+            return
+        if chosen is not None and (chosen.content == floor.content or self._follows(chosen, floor)):
+            return
+        self.oracle.violation(f"{node} restores {chosen or 'nothing'}, and the run had reached {floor}")
+
+    def _follows(self, chosen: RunSnapshot, floor: RunSnapshot) -> bool:
+        if chosen.attempt.rank > self._floor_rank:
+            return True
+        return chosen.attempt.rank == self._floor_rank and floor in chosen.lineage()
+
+    # --- the disks ---
+
+    def _members(self) -> list[LocalDisk]:
+        oracle = self.oracle
+        return [oracle.disks[node] for node in oracle.fleet.hosts if node not in oracle.gone]
+
+    def is_listed(self, snapshot: RunSnapshot, disk: LocalDisk) -> bool:
+        """Whether a manifest has a snapshot's index, and a record of its epoch for each part."""
+        if not disk.catalog.versions(snapshot.name):
+            return False
+        epoch = position_of(snapshot.name).epoch
+        sharers = (disk.catalog.sharers(digest) for digest in snapshot.digests)
+        return all(any(is_composite(r.name) and position_of(r.name).epoch == epoch for r in each) for each in sharers)
+
+    def _is_restorable(self, snapshot: RunSnapshot) -> bool:
+        is_listed = any(self.is_listed(snapshot, disk) for disk in self._members())
+        return is_listed and all(map(self.oracle.elsewhere, snapshot.digests))
+
+    def _restorable(self) -> Iterator[RunSnapshot]:
+        return filter(self._is_restorable, reversed(self.snapshots.values()))
+
+    def _is_destroyed(self, snapshot: RunSnapshot) -> bool:
+        oracle = self.oracle
+        losses = (len({store for _, store in oracle.destroyed.get(digest, ())}) for digest in snapshot.digests)
+        return max(losses) >= oracle.fleet.routing.min_copies
+
+    def check(self) -> None:
+        for label, snapshot in list(self.held.items()):
+            if not self._is_restorable(snapshot) and not self._is_destroyed(snapshot):
+                del self.held[label]  # one report is enough
+                self.oracle.violation(f"{snapshot} is held as {label}, and cannot be restored")
+        best = self._best
+        if best is None or self._now_ms() >= self._best_until_ms or self._is_deleted(best):
+            return
+        if self._is_restorable(best):
+            return
+        equals = [each for each in self.snapshots.values() if each.content.progress >= best.content.progress]
+        if not any(map(self._is_restorable, equals)):
+            self._best = None
+            if not any(map(self._is_destroyed, equals)):
+                self.oracle.violation(f"{best} was durable, and no snapshot with as much progress is left")
+
+    def surplus(self, node: NodeId, current: Record, keep_last: int) -> list[str]:
+        """Describe the excess if a node lists more checkpoints of the current line than the bound allows."""
+        listed = [each for each in self.snapshots.values() if self.oracle.disks[node].catalog.versions(each.name)]
+        root = self.snapshots[current.name].root
+        unheld = [each for each in listed if each not in self.wanted and each.root is root]
+        newest = {each.content.saves[-1] for each in unheld if each.content.saves}
+        if len(newest) <= keep_last + EXTRA_MAX or self._was_attacked:
+            return []
+        return [f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {keep_last + EXTRA_MAX}"]

@@ -1,0 +1,74 @@
+"""The scenario `runs` keeps its promises, and a long run with many crashes needs no more space than a short one."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from protocol.names import is_composite
+from protocol.streams.watch_retention import KEEP_LAST
+from simulations import run
+from simulations.checks.runs import EXTRA_MAX
+from simulations.workloads.fleets import generate_fleet
+from simulations.workloads.options import Options
+from simulations.workloads.run_attempts import End, Plan, Start
+from simulations.workloads.run_directories import Layout
+from simulations.world import World
+
+pytestmark = pytest.mark.system
+SEEDS = range(1, 13)
+SAVE_BYTES = 300_000
+
+
+def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
+    reports = [run("runs", seed=seed) for seed in SEEDS]
+    assert {report.reproduce: report.violations for report in reports if report.violations} == {}
+    expected = {"run_succeeded", "run_ignores_checkpoint", "run_clears_directory", "run_save_torn", "run_name_reused"}
+    expected |= {"run_watch_resumed", "run_protected", "run_held", "run_rolled_back", "run_tidied"}
+    assert expected - {hit for report in reports for hit, _ in report.bites} == set()
+
+
+def scripted() -> World:
+    """Return a cluster of three members without faults, in which only the attempts of `play` run."""
+    options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
+    world = World(options, generate_fleet(Random(1), 3), 1)
+    world.runs.plans, world.runs.keep_last = [], 0
+    world.runs.layout = Layout(True, 1, SAVE_BYTES)
+    world.start()
+    world.runs.schedule()
+    return world
+
+
+def play(world: World, plans: list[Plan]) -> None:
+    """Run these attempts, and give the nodes time to delete what they have retired."""
+    world.runs.plans = list(plans)
+    while world.runs.plans or world.runs.attempts[-1].is_running():
+        assert world.schedule.now_ms < world.options.busy_ms
+        world.schedule.run_until(world.schedule.now_ms + 500)
+    world.schedule.run_until(world.schedule.now_ms + 3_000)
+
+
+def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
+    mistakes = [
+        Plan(Start.RESUMES, 20, End.LOSES_POWER),
+        Plan(Start.IGNORES_CHECKPOINT, 20, End.TEARS_SAVE),
+        Plan(Start.CLEARS_DIRECTORY, 20, End.FAILS),
+        Plan(Start.RESUMES, 20, End.FAILS, "other"),
+        Plan(Start.RESUMES, 20, End.SUCCEEDS),
+    ]
+    world, saves_max = scripted(), KEEP_LAST + EXTRA_MAX
+    while world.env.bites.get("run_started", 0) < 50:
+        play(world, mistakes)
+        for node in world.nodes.values():
+            records = node.disk.catalog.tables.records.values()
+            of_snapshots = sum(is_composite(record.name) for record in records)
+            print(
+                node.store.used_bytes() / SAVE_BYTES, of_snapshots, len(records), len(node.disk.catalog.tables.holdings)
+            )
+            assert node.store.used_bytes() < (saves_max + 1) * SAVE_BYTES
+            assert of_snapshots <= 4 * saves_max
+            # Each attempt leaves its epoch's retirement and its protections, until they expire after four months.
+            assert len(records) - of_snapshots <= 10 + 3 * world.env.bites["run_started"]
+    assert len({save for each in world.runs.rules.snapshots.values() for save in each.content.saves}) >= 1_000
+    assert world.oracle.violations == []
