@@ -44,9 +44,10 @@ HOSTS_MAX = 3
 INDEX_BYTES = 400
 DEATH_CHANCE = 0.4  # per save at the longest interval, and a quarter of that when it is reported as durable
 TORN_CHANCE = 0.1
-FROM_ZERO_CHANCE = 0.4  # per attempt of `spore run`
+FROM_ZERO_CHANCE = 0.6  # per attempt of `spore run`
 CRASH_LOOP_CHANCE = 0.4  # that an attempt which starts from zero is the first of a crash loop
 ROLLBACK_CHANCE = 0.5  # per attempt, once a save is protected
+HEAD_START = 10  # the steps between the first attempt's saves, so that no attempt from zero catches up
 LOOP_MS = 700  # the interval of the saves in a crash loop
 OUTAGE_CHANCE = 0.2  # per save into the same directory
 
@@ -99,7 +100,7 @@ class Jobs:
         if self.random.random() < 0.3 and not (self.options.skew_ms_max or self.options.clock_ms_max):
             return Run(f"watch/run{number}", self.random.randint(1, 2), is_counted=True)
         if self.random.random() < 0.6:
-            return Run(f"watch/run{number}", self.random.choice((1, 1, 2, 3)))
+            return Run(f"watch/run{number}", self.random.choice((1, 1, 1, 2, 3)))
         return Run(f"checkpoint/checkpoints/run{number}", self.random.choice((0, 1, 1, 2)))
 
     def schedule(self) -> None:
@@ -178,14 +179,14 @@ class Jobs:
         self.env.schedule.after(interval_ms, self._save, run, hosts, interval_ms)
         if run.is_counted and any(host.written and not host.shared for host in hosts):
             return  # hosts cannot tell the first two saves apart if one misses the first; see `slack_ms`
-        run.step += 1
+        run.step += HEAD_START if run.is_watched and run.attempts == 1 and not run.is_counted else 1
         save = self._draw_save(f"{run.folder}/{'last' if run.is_counted else f'step-{run.step}'}", hosts)
         save.progress = run.step
         for host in hosts:
             self.env.schedule.after(self.random.randint(0, SPREAD_MS), self._written, run, host, save)
         if run.is_counted and self.random.random() < OUTAGE_CHANCE:
             self.env.schedule.after(interval_ms // 2, self._stop_agents, hosts, interval_ms)
-        if self.random.random() < DEATH_CHANCE * interval_ms / INTERVAL_MS[1]:
+        if self.random.random() < DEATH_CHANCE * (1 + run.is_watched) * interval_ms / INTERVAL_MS[1]:
             delay_ms = self.random.randint(0, self.random.choice((SPREAD_MS, interval_ms)))
             self.env.schedule.after(delay_ms, self._die, run, hosts, self.random.choice((0, 1, 1, len(hosts))))
 
