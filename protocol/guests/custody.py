@@ -17,7 +17,7 @@ from protocol.gossip.rumors import Rumors
 from protocol.guests.guard import Guard, Pressure
 from protocol.guests.history import history_of, is_about
 from protocol.guests.records import is_ours
-from protocol.holds import Hold, held_snapshot, hold_of
+from protocol.holds import Cause, Hold, held_snapshot, hold_of
 from protocol.messages import NO_SPACE, OVER_QUOTA
 from protocol.names import called
 from protocol.scope import Access
@@ -142,10 +142,10 @@ class Custody:
 
     def _on_retirement(self, access: Access, record: Record, stream: str, name: str, is_settled: bool) -> bool:
         stated, epoch = retirement_of(record), self.view.epochs(stream).get(name)
+        if epoch is None or (stated is not None and not epoch.records):
+            return self._commit(record)
         if stated is None:
             return True  # it would only erase the retirement that is in force
-        if epoch is None or not epoch.records:
-            return self._commit(record)
         is_own = epoch.is_shared or epoch.origin == access.node
         if not is_own and pruning.is_active(self.view, epoch):
             return False
@@ -179,9 +179,10 @@ class Custody:
             if is_ours(self.view.members, access, known.author):
                 return self._commit(record)
         elif stated.is_active(self.ctx.now_ms):
-            if stated.needs == known.needs and abs(stated.until_ms - known.until_ms) <= CLOCK_ERROR_MS:
+            if _is_equivalent(stated, known):
                 return self._commit(record)
-            known = replace(known, cause=stated.cause)  # a regression is more than a handover
+            if known.cause == Cause.HANDED_OVER:
+                known = replace(known, cause=stated.cause)
         else:
             if self._may_release(access, known):
                 return self._commit(record)
@@ -201,7 +202,7 @@ class Custody:
     def _on_new_protection(self, record: Record, stated: Hold, known: Hold | None) -> bool:
         """Accept a protection for the full time. A shorter one would keep every node from making its own."""
         until_ms = self.ctx.now_ms + holding.PROTECTED_MS
-        if not stated.is_active(self.ctx.now_ms):
+        if not stated.is_active(self.ctx.now_ms) or stated.cause == Cause.HANDED_OVER:
             return True
         if abs(stated.until_ms - until_ms) <= CLOCK_ERROR_MS:
             return self._commit(record)
@@ -245,6 +246,12 @@ def _spared(epoch: Epoch, kept: Container[Record]) -> Numbers:
         return Numbers.of(epoch.records)
     held = {number: index for number, index in epoch.indexes.items() if number in pruning.held_numbers(epoch)}
     return pruning.needed_by(indexes | held)
+
+
+def _is_equivalent(stated: Hold, known: Hold) -> bool:
+    """Whether a guest has made the decision that a member made at the same time. Only members record handovers."""
+    is_as_long = known.until_ms <= stated.until_ms <= known.until_ms + CLOCK_ERROR_MS
+    return is_as_long and stated.needs == known.needs and stated.cause != Cause.HANDED_OVER
 
 
 def _is_cautious(epoch: Epoch, stated: Retirement) -> bool:

@@ -40,6 +40,7 @@ class Guard:
         self._view, self._access, self._history, self._pressure = view, access, history, pressure
         self._now_ms = view.ctx.now_ms
         self._durable = {point.index for point in history.points if view.was_replicated(point.index)}
+        self._foreign: dict[Record, bool] = {}
         self._protected: list[Protected] = []
         for hold in history.holds:
             point = history.point_of(hold) if hold.is_active(self._now_ms) and not hold.label else None
@@ -75,7 +76,7 @@ class Guard:
         required = self.unreleasable()
         ending = [each.hold for each in self._protected if each.point.index not in required]
         ended = {event.name for event in self._history.decisions if ("released", 1) in event.meta}
-        events = [holding.released(h) for h in ending if h.name in ended or h.cause == Cause.HANDED_OVER]
+        events = [holding.released(hold) for hold in ending if hold.name in ended]
         for event in self._history.decisions:
             if event.name not in ended:
                 meta = dict(event.meta) | {"until": self._now_ms + holding.PROTECTED_MS}
@@ -84,10 +85,15 @@ class Guard:
         return [*events, *(event for event in self.handovers() if event.name not in names)]
 
     def handovers(self) -> list[Declare]:
-        """Return the events that protect the last snapshots of the writers from which the token took the name."""
-        protected = {each.point.index for each in self._protected}
-        due = [index for index in self._handed_over() if index not in protected and not self._has_expired(index)]
-        return [holding.declared(holding.protection(index, Cause.HANDED_OVER, self._now_ms)) for index in due]
+        """Return the events that protect the last snapshots of the writers from which the token took the name.
+
+        They also release the snapshots of earlier handovers, so that a run with many writers stays bounded.
+        """
+        protected, last = {each.point.index for each in self._protected}, self._handed_over()
+        due = [index for index in last if index not in protected and not self._has_expired(index)]
+        events = [holding.declared(holding.protection(index, Cause.HANDED_OVER, self._now_ms)) for index in due]
+        earlier = [each for each in self._protected if each.point.index not in last]
+        return [*events, *(holding.released(each.hold) for each in earlier if each.hold.cause == Cause.HANDED_OVER)]
 
     def before_deletion(self) -> list[Declare]:
         """Return the events that protect the current snapshot of a run that a guest deletes."""
@@ -140,7 +146,12 @@ class Guard:
     # --- evidence ---
 
     def _is_foreign(self, index: Record) -> bool:
-        return not is_ours(self._view.members, self._access, index.origin)
+        """Whether no guest of the token wrote a snapshot, or any share of a save."""
+        if index not in self._foreign:
+            save = self._view.save_of(index)
+            writers = [share.origin for share in save.indexes.values()] if save else [index.origin]
+            self._foreign[index] = not any(is_ours(self._view.members, self._access, node) for node in writers)
+        return self._foreign[index]
 
     def _is_short(self) -> bool:
         return self._pressure.over_quota or self._pressure.holders_full

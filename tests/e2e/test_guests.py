@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -134,7 +136,7 @@ sys.exit(0 if step == 3 else 1)
 
 def test_a_run_moves_between_guests(tmp_path: Path) -> None:
     def run(node: str, name: str = "run7") -> subprocess.CompletedProcess[str]:
-        outputs = str(tmp_path / f"outputs-{node}")
+        outputs = str(tmp_path / "outputs")
         options = ("--name", name, "--dir", outputs, "--keep-last", "1", "--data-dir", str(fleet.nodes[node].folder))
         return spore("run", *options, "--", sys.executable, "-c", TRAINER, outputs)
 
@@ -146,10 +148,11 @@ def test_a_run_moves_between_guests(tmp_path: Path) -> None:
         join(fleet, token, "gpu1")
         refused = run("gpu1", "run8")
         assert "may not write" in refused.stderr
-        assert not (tmp_path / "outputs-gpu1/last.pt").exists()
+        assert not (tmp_path / "outputs/last.pt").exists()
         first = run("gpu1")
         assert first.returncode == 1, first.stderr
         fleet.kill("gpu1")
+        shutil.rmtree(tmp_path / "outputs")
 
         join(fleet, token, "gpu2")
         for code in (1, 0):
@@ -160,3 +163,42 @@ def test_a_run_moves_between_guests(tmp_path: Path) -> None:
         assert (tmp_path / "restored/vocabulary.bin").read_bytes() == b"v" * (40 << 20)
         fleet.until(lambda: writers("a") == writers("b") == [("gpu2",)], "the first guest's snapshots are pruned")
         fleet.until(lambda: "finished" in fleet.spore("a", "runs").stdout, "a hears that the run has finished")
+
+
+SAVER = """
+import os, pathlib, subprocess, sys
+outputs, first, last = pathlib.Path(sys.argv[1]), int(os.environ["FIRST"]), int(os.environ["LAST"])
+for step in range(first, last + 1):
+    (outputs / "tmp").write_bytes(os.urandom(4 << 20))
+    (outputs / "tmp").rename(outputs / f"step-{step}.ckpt")
+    for old in outputs.glob("step-*"):
+        if old.name != f"step-{step}.ckpt":
+            old.unlink()
+    subprocess.run([sys.executable, "-m", "node.cli", "wait", "watch/run7", "--copies", "2"], check=True)
+sys.exit(1)
+"""
+
+
+def test_a_guest_with_a_small_quota_restarts_from_zero_and_goes_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs = tmp_path / "outputs"
+
+    def train(first: int, last: int) -> str:
+        monkeypatch.setenv("FIRST", str(first))
+        monkeypatch.setenv("LAST", str(last))
+        options = ("--name", "run7", "--dir", outputs, "--data-dir", fleet.nodes["gpu1"].folder)
+        ran = spore("run", *options, "--", sys.executable, "-c", SAVER, outputs)
+        assert "its files are safe" in ran.stderr, ran.stderr
+        assert "Traceback" not in ran.stderr, ran.stderr
+        return ran.stderr
+
+    with running(PAIR) as fleet:
+        join(fleet, guest_token(fleet, "--write", "run7/*", "--quota", "14MiB"), "gpu1")  # three saves
+        assert "protected" not in train(799, 800)
+        told = train(1, 3)
+        (snapshot,) = set(re.findall(r"--rollback (\S+)", told))
+        fleet.spore("gpu1", "restore", "run7", str(outputs), "--rollback", snapshot)
+        assert [path.name for path in outputs.glob("step-*")] == ["step-800.ckpt"]
+        fleet.spore("b", "restore", "run7", str(tmp_path / "restored"))
+        assert (tmp_path / "restored/step-800.ckpt").read_bytes() == (outputs / "step-800.ckpt").read_bytes()

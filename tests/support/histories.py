@@ -23,10 +23,11 @@ from protocol.composites import (
 )
 from protocol.guests.custody import SETTLE_MS
 from protocol.scope import GuestScope
+from protocol.shares.records import Share
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary
 from protocol.streams.trash import OBEYS_MARK
-from protocol.values import NO_DIGEST, Record
+from protocol.values import LANE, NO_DIGEST, Record
 from tests.support.cores import Bench, hello, holding, member, record
 
 STREAM = "watch/run7"
@@ -84,6 +85,13 @@ class Run:
         summary = Summary(line="first", save=self._contents, files=1, size=1_000, checkpoint=f"step-{step}", step=step)
         meta = (*replace(summary, **stated).meta(), (NEEDS, f"{number:x}"), *self._parents.get(epoch, ()), *marks)
         return self.stored(index_name(STREAM, Position(epoch, number + 1)), origin, meta, age_ms)
+
+    def shared_save(self, step: int, origin: str = "gpu1") -> Record:
+        """Add a durable save of a job that has one host."""
+        name, epoch = f"{STREAM}/step-{step}", f"{self._contents:016x}"
+        self.stored(part_name(name, Position(epoch, 0)), origin, ((LANE, 0),))
+        share = Share("job", 1, 1, "0", saved_ms=self.alpha.now_ms, size=1_000, keep_last=1)
+        return self.stored(index_name(name, Position(epoch, 1)), origin, (*share.meta(), (LANE, 0), (NEEDS, "0")))
 
     def says(self, guest: str, name: str, meta: Meta, **facts: Any) -> Record:
         """Send a control record from a guest."""

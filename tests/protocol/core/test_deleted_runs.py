@@ -75,6 +75,19 @@ def test_what_an_older_release_writes_after_the_deletion_is_kept() -> None:
     assert (run.steps(), run.records()) == ([3], 2)
 
 
+def test_the_saves_of_a_deleted_job_are_hidden_unless_the_job_goes_on() -> None:
+    run = Run()
+    run.save(0, "beta")
+    run.shared_save(1, "beta")
+    run.post(deleting.delete(run.view, STREAM, [f"{STREAM}/step-1"]))
+    run.wait()
+    run.shared_save(2, "beta")
+    assert run.view.names() == [save.name for save in run.view.saves_below(STREAM)] == [f"{STREAM}/step-2"]
+    run.wait(KEPT_MS)
+    purge_expired(run)
+    assert run.records() == 2
+
+
 def test_a_copy_under_another_name_outlives_the_deleted_run() -> None:
     run = deleted(1, 2)
     run.save(7, "gamma", line="second")

@@ -9,15 +9,19 @@ import pytest
 from protocol.clock import HLC_MAX
 from protocol.composites import Position, index_name, part_name, position_of
 from protocol.holds import Cause, Hold
-from protocol.streams import deleting, holding, order
+from protocol.names import called
+from protocol.streams import deleting, holding, order, pruning
 from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.keeping import DAY_MS, HOUR_MS
 from protocol.streams.leases import LEASES, Lease, Result
+from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.trash import KEPT_MS
 from protocol.streams.watch_retention import WatchPolicy
 from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
 from tests.support.cores import record, takes
 from tests.support.histories import SCOPE, STREAM, Run
+
+HANDOVER = {"cause": Cause.HANDED_OVER, "label": ""}
 
 
 def active(run: Run) -> list[Hold]:
@@ -107,7 +111,7 @@ def test_a_new_epoch_that_denies_its_ancestry_leaves_the_old_one_protected() -> 
     assert run.steps() == [900, 800]
 
 
-@pytest.mark.parametrize("change", [{"released": True}, {"until_ms": 1}, {"needs": None}, {"label": "mine"}])
+@pytest.mark.parametrize("change", [{"released": True}, {"until_ms": 1}, {"needs": None}, {"label": "mine"}, HANDOVER])
 @pytest.mark.parametrize("label", ["", "paper"])
 def test_a_guest_cannot_change_the_hold_or_protection_of_a_member(label: str, change: dict[str, object]) -> None:
     run = Run()
@@ -156,6 +160,36 @@ def test_the_snapshot_that_a_guest_continues_stays_for_seven_days(writer: str) -
     run.retires(theirs)
     run.settle()
     assert 800 not in run.steps()
+
+
+def test_a_regression_after_a_handover_is_still_recorded() -> None:
+    run = Run()
+    theirs = run.save(800, "beta", keep_last=1)
+    run.alpha.offer("gpu1", record(index_name(STREAM, Position("1" * 16, 0)), 9_000, "gpu1"))
+    run.alpha.settle()
+    assert [hold.cause for hold in active(run)] == [Cause.HANDED_OVER]
+    run.wait(HOUR_MS)
+    newest = run.save(1, after=theirs, generation=1)
+    run.relays("gpu1", WatchPolicy(run.view, STREAM, order.history_of(run.view, newest), 0).decisions())
+    assert [hold.cause for hold in active(run)] == [Cause.STEP_FELL]
+
+
+def test_a_guest_cannot_retire_the_multi_host_save_before_a_regression() -> None:
+    run = Run()
+    saves = [run.shared_save(step) for step in (700, 800, 1, 2)]
+    run.relays("gpu1", (pruning.retire_save(called(each.name), position_of(each.name).epoch) for each in saves))
+    run.settle()
+    assert [save.name for save in run.view.saves_below(STREAM)] == [f"{STREAM}/step-2", f"{STREAM}/step-800"]
+
+
+def test_a_guest_cannot_retire_the_snapshot_before_a_directory_shrank() -> None:
+    run, stream, epoch = Run(), "file/run7/data", "1" * 16
+    for number, size in enumerate((100 << 20, 100 << 20, 1 << 20)):
+        meta = (DIRECTORY_MARK, ("needs", ""), ("size", size))
+        run.stored(index_name(stream, Position(epoch, number)), "gpu1", meta)
+    run.says("gpu1", f"spore/retired/{stream}/{epoch}", (("below", 2), ("kept", "")))
+    run.settle()
+    assert [position_of(index.name).number for index in run.view.snapshots(stream)] == [2, 1]
 
 
 def test_a_guest_cannot_prune_the_epoch_of_a_member_that_is_writing() -> None:
