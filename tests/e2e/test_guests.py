@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import sqlite3
 import subprocess
@@ -196,9 +197,10 @@ def test_a_guest_with_a_small_quota_restarts_from_zero_and_goes_back(
     with running(PAIR) as fleet:
         join(fleet, guest_token(fleet, "--write", "run7/*", "--quota", "14MiB"), "gpu1")  # three saves
         assert "protected" not in train(799, 800)
-        told = train(1, 3)
-        (snapshot,) = set(re.findall(r"--rollback (\S+)", told))
-        fleet.spore("gpu1", "restore", "run7", str(outputs), "--rollback", snapshot)
+        told = train(1, 2)
+        (command,) = re.findall(r"use: spore (restore .*)", told)
+        went_back = fleet.spore("gpu1", *shlex.split(command), check=False)
+        assert not went_back.returncode, went_back.stderr
         assert [path.name for path in outputs.glob("step-*")] == ["step-800.ckpt"]
         fleet.spore("b", "restore", "run7", str(tmp_path / "restored"))
         assert (tmp_path / "restored/step-800.ckpt").read_bytes() == (outputs / "step-800.ckpt").read_bytes()
