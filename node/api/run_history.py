@@ -11,8 +11,11 @@ from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
 from protocol.streams.keeping import Kept, Rule
+from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
+from protocol.streams.watch_retention import progress_of
+from protocol.values import Record
 
 
 class ProtectionRow(TypedDict):
@@ -33,6 +36,8 @@ def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
         if index is None or view.trash.hides(index) or not (hold.stream == stream or is_shared(index)):
             continue
         checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
+        if hold.cause == Cause.ABANDONED and _is_behind(view, run, index):
+            continue
         is_new_start = hold.cause in (Cause.STARTED_AGAIN, Cause.NAME_TAKEN)
         if is_new_start and not checkpoint and view.names(stream) != view.names(stream, shared=False):
             continue  # the run's checkpoints are saves, and going back to this snapshot would restore none
@@ -53,6 +58,12 @@ def id_of(view: StreamView, hold: Hold) -> str:
     """Return the id that users see of a held snapshot or multi-host save."""
     save = view.save(hold.stream, hold.position.epoch) if hold.needs is None else None
     return save.id if save else str(hold.position)
+
+
+def _is_behind(view: StreamView, run: str, index: Record) -> bool:
+    """Whether a snapshot has less progress than the current one, so that nobody need be advised to go back to it."""
+    current = [] if is_shared(index) else snapshots_of(view, run)[:1]
+    return any(progress_of(index) < progress_of(each) for each in current)
 
 
 def kept_facts(reasons: Sequence[Kept]) -> JsonObject:

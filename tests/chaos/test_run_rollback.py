@@ -70,4 +70,5 @@ def test_the_printed_command_recovers_a_checkpoint_that_transformers_ignored_for
         with Machine(tmp_path / "disk").join(token, "third") as third:
             assert third.train(RUN, script, last, PAUSE_SECONDS).wait() == 0, third.said()
             assert f"begins at {best}\n" in third.said()
+            assert "warning" not in "".join(re.findall(r"(?m)^spore: .*", third.said()))
         assert fleet.ask("keeper-1", "snapshots", name=RUN)[0]["step"] == last
