@@ -81,6 +81,8 @@ def _of_artifact(view: StreamView, stream: str) -> History:
     points = []
     for index in view.snapshots(stream):
         points.append(Point(index, index.digest, stamp_ms(index.hlc), (shrinking.data_bytes(index),)))
-    protected = shrinking.protected_in(view, stream)
+    writers = dict.fromkeys(point.index.origin for point in points)
+    found = (each for writer in writers for each in shrinking.protected_in(view, stream, writer))
+    protected = list(dict.fromkeys(found))
     decisions = keeping.changes(protected, shrinking.kept(view, protected))
     return History(points, view.retirements.holds(stream), (), decisions, is_run=False)

@@ -67,6 +67,9 @@ class SaveHistory:
             if (each := extra.get(point.content)) is not None:
                 kept[key] = Kept(point.index, each.rule, each.until_ms, each.hold)
         for hold in self._holds:
+            if hold.cause == Cause.HANDED_OVER and hold.is_active(self._now_ms):
+                handed_over = Kept(self.points[_key_of(hold)].index, Rule.PROTECTED, hold.until_ms, hold)
+                kept.setdefault(_key_of(hold), handed_over)
             if hold.label and hold.is_active(self._now_ms):
                 kept[_key_of(hold)] = Kept(self.points[_key_of(hold)].index, Rule.HELD, 0, hold)
         return kept
@@ -100,7 +103,7 @@ class SaveHistory:
 
     def _protections(self) -> list[Protected]:
         """Return the recorded protections, and those that nobody has decided on yet."""
-        recorded = [hold for hold in self._holds if not hold.label]
+        recorded = [hold for hold in self._holds if not hold.label and hold.cause != Cause.HANDED_OVER]
         protected = []
         for hold in recorded:
             if hold.is_active(self._now_ms):

@@ -13,7 +13,7 @@ from protocol.replication.removals import standing
 from protocol.streams import holding, keeping, marks
 from protocol.streams.keeping import Point, Protected
 from protocol.streams.view import StreamView
-from protocol.values import Record, RecordKey, number_in, text_in
+from protocol.values import NodeId, Record, RecordKey, number_in, text_in
 
 
 def data_bytes(record: Record) -> int:
@@ -27,20 +27,20 @@ def file_count(record: Record) -> int | None:
     return number_in(record.meta, marks.FILES) if is_composite(record.name) else None
 
 
-def history_of(view: StreamView, stream: str) -> list[Record]:
-    """Return this writer's snapshots of a database, or all snapshots and archives of a directory, newest first."""
+def history_of(view: StreamView, stream: str, writer: NodeId = "") -> list[Record]:
+    """Return one writer's snapshots of a database, by default this node's, or all versions of a directory."""
     ctx, snapshots = view.ctx, view.snapshots(stream)
     directories = [index for index in snapshots if marks.is_directory(index) and not marks.original_of(index)]
     if directories:
         archives = standing(ctx.versions(folder_name(stream)))
         return sorted([*directories, *archives], key=lambda record: record.order, reverse=True)
     databases = (index for index in snapshots if text_in(index.meta, marks.CONTENT) == marks.DATABASE)
-    return [index for index in databases if ctx.writer(index.origin) == ctx.writer(ctx.node)]
+    return [index for index in databases if ctx.writer(index.origin) == ctx.writer(writer or ctx.node)]
 
 
-def protected_in(view: StreamView, stream: str) -> list[Protected]:
+def protected_in(view: StreamView, stream: str, writer: NodeId = "") -> list[Protected]:
     """Return the recorded protections that have not ended, and those that later losses call for."""
-    now_ms, history = view.ctx.now_ms, history_of(view, stream)
+    now_ms, history = view.ctx.now_ms, history_of(view, stream, writer)
     indexes = {position_of(index.name): index for index in history if is_composite(index.name)}
     recorded = [hold for hold in view.retirements.holds(stream) if not hold.label]
     holds = {hold.position: hold for hold in recorded}
