@@ -16,7 +16,7 @@ from typing import Any
 from node.objectstore.credentials import sources
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.credentials.sources import ISSUER_SECONDS, Env, from_library, installed, text_of, word
-from node.objectstore.values import BucketError, BucketUnusableError
+from node.objectstore.values import BucketError, BucketUnavailableError, BucketUnusableError
 
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105
 STORAGE = ["https://www.googleapis.com/auth/devstorage.read_write"]
@@ -39,10 +39,8 @@ def credential(env: Env) -> Credential:
     try:
         return from_library("GCS", partial(_of_file, env, path) if path else partial(_of_machine, env), _is_transient)
     except BucketError as error:
-        if path and not (isinstance(error, BucketUnusableError) and installed(env, "gcloud")):
+        if not installed(env, "gcloud") or (path and not isinstance(error, BucketUnusableError)):
             raise
-        if not installed(env, "gcloud"):
-            raise BucketUnusableError(NONE) from None
     token = sources.output_of(env, ["gcloud", "auth", *["application-default"] * bool(path), "print-access-token"])
     return Credential(token=word(token), expires=time.time() + ASSUMED_SECONDS)
 
@@ -82,19 +80,43 @@ def _account(info: dict[str, Any]) -> Any:
 
 
 def _of_machine(env: Env) -> Credential:
-    """Ask the metadata service once. `compute_engine.Credentials` would retry for half a minute where there is none."""
+    """Ask the metadata service, with the retries of `get` in google-auth's `compute_engine/_metadata.py`.
+
+    Those are five attempts in 15 seconds. They are needed on GKE, whose service does not answer a new pod at first.
+    """
     if env.get("NO_GCE_CHECK", "").lower() == "true":
         raise BucketUnusableError(NONE)
     from google.auth.compute_engine import _metadata
+    from google.auth.exceptions import TransportError
     from google.auth.transport.requests import Request
     from requests import Session
 
-    root = f"http://{env.get('GCE_METADATA_HOST') or METADATA_HOST}/computeMetadata/v1/"
+    host = env.get("GCE_METADATA_HOST") or env.get("GCE_METADATA_IP") or METADATA_HOST
     get: Any = _metadata.get  # it has no type hints
     with Session() as session:
         session.trust_env = False  # no proxy
-        found = get(Request(session), "instance/service-accounts/default/token", root, retry_count=1)
+        request = Request(session)
+        if not _has_metadata_service(env, request):
+            raise BucketUnusableError(NONE)
+        try:
+            found = get(request, "instance/service-accounts/default/token", f"http://{host}/computeMetadata/v1/")
+        except TransportError as error:
+            if len(error.args) > 1:  # it has a final response, such as the 404 of a machine without a service account
+                raise BucketUnusableError(f"{NONE}, or give this machine a service account") from None
+            raise BucketUnavailableError(f"the metadata service at {host} gives no credentials for GCS yet") from None
     return Credential(token=word(found["access_token"]), expires=time.time() + int(found["expires_in"]))
+
+
+def _has_metadata_service(env: Env, request: Any) -> bool:
+    """Decide like `is_on_gce` in `_metadata.py`: by the firmware's product name, or by three probes in 3 to 12 s."""
+    from google.auth.compute_engine import _metadata
+
+    library: Any = _metadata  # it has no type hints
+    if env.get("GCE_METADATA_HOST") or library.detect_gce_residency_linux():
+        return True
+    if installed(env, "gcloud"):  # probably a workstation, where every command would wait for the probes
+        return bool(library.ping(request, retry_count=1))
+    return bool(library.ping(request))
 
 
 def _is_transient(error: Exception) -> bool:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import base64
 from functools import partial
+from typing import Any
 
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.credentials.sources import ISSUER_SECONDS, Env, authorities, from_library, word
-from node.objectstore.values import BucketUnusableError
+from node.objectstore.values import BucketUnavailableError, BucketUnusableError
 
 SCOPE = "https://storage.azure.com/.default"
+METADATA_PATH = "/metadata/identity/oauth2/token"
 NONE = "there are no credentials for Azure: set AZURE_STORAGE_KEY or AZURE_STORAGE_CONNECTION_STRING, or `az login`"
 
 
@@ -59,8 +61,20 @@ class Settings:
 
 
 def _of_identity(env: Env) -> Credential:
+    """Ask azure-identity, without any retry option: one would override `PIPELINE_SETTINGS` in `_credentials/imds.py`.
+
+    `ImdsCredential` probes the metadata service for one second. If there is one, it retries five times, in 24 seconds,
+    or in 75 seconds while the service answers 410.
+    """
     from azure.core.exceptions import ClientAuthenticationError
     from azure.identity import DefaultAzureCredential
+
+    metadata_status = 0  # of the last response; the chain's error does not have it
+
+    def note_status(exchange: Any) -> None:
+        nonlocal metadata_status
+        if METADATA_PATH in exchange.http_request.url:
+            metadata_status = exchange.http_response.status_code
 
     with DefaultAzureCredential(
         exclude_shared_token_cache_credential=True,
@@ -70,11 +84,14 @@ def _of_identity(env: Env) -> Credential:
         connection_verify=authorities(env) or True,
         proxies={"http": ""},  # only the metadata service is asked without TLS
         process_timeout=int(ISSUER_SECONDS),
-        retry_total=1,
+        raw_response_hook=note_status,
     ) as chain:
         try:
             token = chain.get_token(SCOPE)
         except ClientAuthenticationError:
+            if metadata_status in (410, 429) or metadata_status >= 500:
+                message = f"the metadata service gives no credentials for Azure yet: it answers {metadata_status}"
+                raise BucketUnavailableError(message) from None
             if env.get("AZURE_TENANT_ID"):  # the message says why the configured identity failed
                 raise
             raise BucketUnusableError(NONE) from None

@@ -18,7 +18,8 @@ from node.objectstore.values import BucketError, BucketUnavailableError, BucketU
 
 METADATA_SECONDS = 2.0  # short, because a metadata service is either local or absent
 ISSUER_SECONDS = 20.0  # per request to a token server
-LOOKUP_SECONDS = 60.0  # for a whole lookup: the libraries wait forever for some programs
+# For a whole lookup, because the libraries wait forever for some programs. azure-identity retries for up to 75 s.
+LOOKUP_SECONDS = 90.0
 MESSAGE_CHARACTERS_MAX = 300
 
 Env = Mapping[str, str]

@@ -6,10 +6,13 @@ import os
 import shlex
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 from urllib.parse import parse_qsl
 
@@ -17,7 +20,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from node.objectstore.credentials import aws, google, microsoft, renewal
+from node.objectstore.credentials import aws, google, microsoft, renewal, sources
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
@@ -84,6 +87,8 @@ class Issuer:
                 return bearer
             case "POST", "token" | "tenant/oauth2/v2.0/token":
                 return bearer
+            case "GET", "" if said("metadata-flavor"):
+                return Reply(200, {"metadata-flavor": "Google"})
             case "GET", "bucket":
                 return self.gate._refusal(asked) or Reply(200, {}, EMPTY)
         return error(403, "Forbidden")
@@ -95,6 +100,26 @@ def issuer(tmp_path: Path) -> Iterator[Issuer]:
     with patch.dict(os.environ, made.env, clear=True):  # the libraries read the environment of the process
         yield made
     made.gate.close()
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Record the libraries' pauses between attempts, instead of waiting."""
+    seconds: list[float] = []
+    monkeypatch.setattr("google.auth._exponential_backoff.time", SimpleNamespace(sleep=seconds.append))
+    monkeypatch.setattr("azure.core.pipeline.transport.HttpTransport.sleep", lambda _, pause: seconds.append(pause))
+    monkeypatch.setattr("google.auth.compute_engine._metadata.detect_gce_residency_linux", lambda: False)
+    return seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Let a test put the clock of the cache `ahead`, in seconds."""
+    made = SimpleNamespace(ahead=0.0)
+    made.time = lambda: time.time() + made.ahead
+    made.monotonic = lambda: time.monotonic() + made.ahead
+    monkeypatch.setattr(renewal, "time", made)
+    return made
 
 
 def within(more: dict[str, str], lookup: Callable[[Mapping[str, str]], Credential]) -> Credential:
@@ -248,12 +273,11 @@ def test_the_endpoint_follows_from_region_bucket_name_and_profile(home: Path) ->
 
 def test_credentials_that_expire_during_use_are_renewed(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(renewal, "REST_SECONDS", 0)
-    monkeypatch.setattr(renewal, "EARLY_SECONDS", 2000)
     with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
-        for token, lasts_seconds in (("first", 3600), ("second", 1800), ("third", 3600)):
-            issuer.token, issuer.gate.token, issuer.lasts_seconds = token, token, lasts_seconds
+        for token in ("first", "second", "third"):
+            issuer.token = issuer.gate.token = token
             assert list(bucket.objects("")) == []
-        assert bucket.control.retries == 1  # the second credential was renewed before it expired
+        assert bucket.control.retries == 2
         issuer.gate.token = "one that the issuer does not have"
         with pytest.raises(BucketUnusableError, match="400 ExpiredToken"):
             list(bucket.objects(""))
@@ -305,7 +329,7 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     assert google.credential(env).token == google.credential(issuer.env | CLOSED).token == "printed"
 
 
-def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
+def test_azures_credentials_are_found(issuer: Issuer, home: Path, pauses: list[float]) -> None:
     def found(account: str = "", **more: str) -> Credential:
         more |= {"AZURE_STORAGE_ACCOUNT": "firm"}
         return within(more, lambda env: microsoft.Settings(env, account).credential())
@@ -328,3 +352,166 @@ def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
         found()
     program(home, "az", json.dumps({"accessToken": "printed", "expires_on": int(time.time()) + 3600}))
     assert found().token == "printed"
+
+
+# --- a metadata service that is late or absent ---
+
+SILENCE = Reply(200, cut_at=-1)
+
+
+def of_azure(env: Mapping[str, str]) -> Credential:
+    return microsoft.Settings(env, "firm").credential()
+
+
+@pytest.mark.parametrize(
+    ("lookup", "more", "failures", "reply"),
+    [
+        (google.credential, {}, 4, SILENCE),
+        (google.credential, {}, 4, Reply(503)),
+        (google.credential, {"GCE_METADATA_HOST": ""}, 2, SILENCE),  # the probes go to GCE_METADATA_IP
+        (of_azure, {}, 3, SILENCE),
+        *((of_azure, {}, 5, Reply(status)) for status in (404, 410, 429, 503)),
+        (of_aws, {"AWS_METADATA_SERVICE_NUM_ATTEMPTS": "3"}, 2, SILENCE),
+    ],
+)
+def test_a_late_metadata_service_is_awaited(
+    issuer: Issuer, pauses: list[float], lookup: Callable, more: dict[str, str], failures: int, reply: Reply
+) -> None:
+    issuer.gate.fail(failures, reply)
+    assert within(more, lookup).token == "first"
+    assert sum(pauses) < sources.LOOKUP_SECONDS
+
+
+def test_a_google_machine_awaits_its_service_without_a_probe(issuer: Issuer, pauses: list[float]) -> None:
+    issuer.gate.fail(4, SILENCE)
+    with patch("google.auth.compute_engine._metadata.detect_gce_residency_linux", lambda: True):
+        assert within({"GCE_METADATA_HOST": ""}, google.credential).token == "first"
+
+
+@pytest.mark.parametrize("lookup", [google.credential, of_azure])
+def test_a_metadata_service_that_stays_busy_is_a_transient_failure(
+    issuer: Issuer, pauses: list[float], lookup: Callable
+) -> None:
+    issuer.gate.fail(99, Reply(503))
+    with pytest.raises(BucketUnavailableError, match="the metadata service"):
+        within({}, lookup)
+
+
+@pytest.mark.parametrize(
+    ("lookup", "more", "reply", "requests"),
+    [
+        (google.credential, {"GCE_METADATA_HOST": ""}, SILENCE, 3),
+        (google.credential, {"GCE_METADATA_HOST": ""}, Reply(401), 1),  # the service of another cloud
+        (google.credential, {}, Reply(404), 1),  # the machine has no service account
+        (of_azure, {}, SILENCE, 4),
+        (of_azure, {}, Reply(400, {}, b'{"error": "invalid_request"}'), 1),  # the machine has no identity
+        (of_aws, {}, SILENCE, 2),
+    ],
+)
+def test_a_machine_without_an_identity_fails_soon_and_says_what_to_set(
+    issuer: Issuer, pauses: list[float], lookup: Callable, more: dict[str, str], reply: Reply, requests: int
+) -> None:
+    issuer.gate.fail(99, reply)
+    with pytest.raises(BucketUnusableError, match=r"there are no credentials for \w+: set "):
+        within(more, lookup)
+    assert len(issuer.gate.seen) == requests
+    assert sum(pauses) < 5
+
+
+def test_a_workstation_with_gcloud_probes_once(issuer: Issuer, pauses: list[float], tmp_path: Path) -> None:
+    issuer.gate.fail(99, SILENCE)
+    program(tmp_path, "gcloud", "printed")
+    assert within({"GCE_METADATA_HOST": ""}, google.credential).token == "printed"
+    assert len(issuer.gate.seen) == 1
+
+
+# --- renewal ---
+
+PATIENCE_SECONDS = 30
+
+
+def await_renewals() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "renewal":
+            thread.join(PATIENCE_SECONDS)
+
+
+def is_lookup(asked: Asked) -> bool:
+    return asked.key.startswith("latest/")
+
+
+def test_a_slow_early_renewal_blocks_no_request(issuer: Issuer, clock: SimpleNamespace) -> None:
+    asked, released = threading.Event(), threading.Event()
+
+    def slowly(request: Asked, _: object) -> Reply:
+        asked.set()
+        released.wait(PATIENCE_SECONDS)
+        return issuer._answer(request)
+
+    def token_in_use() -> str:
+        assert list(bucket.objects("")) == []
+        return [each for each in issuer.gate.seen if not is_lookup(each)][-1].headers["x-amz-security-token"]
+
+    with open_bucket(read_location("s3://bucket"), env=issuer.env) as bucket:
+        assert token_in_use() == "first"
+        issuer.gate.fail(1, slowly, is_lookup)
+        issuer.token, issuer.lasts_seconds = "second", 7200
+        clock.ahead = 3600 - 14 * 60
+        assert [token_in_use() for _ in range(3)] == ["first"] * 3
+        assert asked.wait(PATIENCE_SECONDS)
+        released.set()
+        await_renewals()
+        assert (token_in_use(), bucket.control.retries) == ("second", 0)
+    assert [each.key for each in issuer.gate.seen].count("latest/api/token") == 2
+
+
+def test_a_failing_renewal_fails_no_request_before_the_expiry(issuer: Issuer, clock: SimpleNamespace) -> None:
+    credentials = renewal.Credentials(lambda: of_aws(issuer.env))
+    first = credentials.current()
+    issuer.gate.rule = lambda *_: Reply(500)
+
+    def lookups_at(seconds: float) -> int:
+        clock.ahead = seconds
+        issuer.gate.seen.clear()
+        assert credentials.current() == first
+        await_renewals()
+        return [each.key for each in issuer.gate.seen].count("latest/api/token")
+
+    assert [lookups_at(seconds) for seconds in (2000, 2800, 2801, 2900, 3500)] == [0, 1, 0, 1, 1]
+    clock.ahead = 3601
+    with pytest.raises(BucketUnusableError):
+        credentials.current()
+
+
+def test_the_lookup_after_a_rejection_blocks_no_other_request() -> None:
+    asked, released = threading.Event(), threading.Event()
+    tokens = ["second", "first"]
+
+    def find() -> Credential:
+        if len(tokens) == 1:
+            asked.set()
+            released.wait(PATIENCE_SECONDS)
+        return Credential(token=tokens.pop())
+
+    credentials = renewal.Credentials(find)
+    with ThreadPoolExecutor(1) as thread:
+        rejected = thread.submit(lambda: credentials.current() and credentials.renew())
+        assert asked.wait(PATIENCE_SECONDS)
+        assert credentials.current().token == "first"
+        released.set()
+        assert rejected.result()
+    assert (credentials.renew(), credentials.current().token) == (True, "second")
+
+
+@pytest.mark.parametrize("lasts_seconds", [600, -7200], ids=["short-lived", "the clock is ahead"])
+def test_credentials_that_seem_due_at_once_are_not_renewed_for_every_request(
+    clock: SimpleNamespace, lasts_seconds: int
+) -> None:
+    found: list[Credential] = []
+    credentials = renewal.Credentials(
+        lambda: found.append(Credential(expires=clock.time() + lasts_seconds)) or found[-1]
+    )
+    for clock.ahead in (0, 5, 10, 400, 405):
+        credentials.current()
+        await_renewals()
+    assert len(found) == 2
