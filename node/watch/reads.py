@@ -1,8 +1,8 @@
 """Notices whether a command reads the checkpoint that was restored for it.
 
 inotify does not say who opened a file (inotify(7)), and reports no read through a mapping. A file therefore counts as
-read if it was read, or opened and not written, before its first modification. The caller discards the events of the
-agent's own reads. A watch is on the directory, so that a read through another hard link causes no event.
+read if it was read, or opened and not written, before it was first modified or replaced. The caller discards the
+events of the agent's own reads. A watch is on the directory, so that a read through another hard link causes no event.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Reads:
             from asyncinotify import Inotify, Mask
 
             self._inotify = Inotify(cache_size=64, sync_timeout=0)
-            mask = Mask.OPEN | Mask.ACCESS | Mask.MODIFY | Mask.CLOSE | Mask.ONLYDIR | Mask.DONT_FOLLOW
+            mask = Mask.OPEN | Mask.ACCESS | Mask.MODIFY | Mask.CLOSE | Mask.CREATE | Mask.MOVED_TO
+            mask |= Mask.ONLYDIR | Mask.DONT_FOLLOW
             for folder in sorted({os.path.dirname(path) for path in files}, key=len)[:FOLDERS_MAX]:
                 self._folders[self._inotify.add_watch(os.path.join(root, folder), mask).wd] = folder
         except (ImportError, RuntimeError, OSError):
@@ -59,6 +60,9 @@ class Reads:
             if path not in self._files or path in self._written:
                 continue
             if event.mask & (Mask.MODIFY | Mask.CLOSE_WRITE):
+                self._written.add(path)
+            elif event.mask & (Mask.CREATE | Mask.MOVED_TO):
+                self._was_read |= path in self._opened  # the command still has the previous file mapped
                 self._written.add(path)
             elif self._files[path] in ignored:
                 continue
