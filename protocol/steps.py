@@ -7,6 +7,7 @@ release must agree on.
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Mapping
 from functools import lru_cache
@@ -16,11 +17,13 @@ _MASK = "#"  # replaces a value that varies within a series
 _NUMBER = r"([0-9]{1,15})(k(?![a-z]))?(?![0-9])"  # `500` or `10k`; a longer number is an id
 _WORD = r"(?<![a-z])"
 _STEP_WORDS = r"(?:global_?)?step|iter|iteration|it|ba|batch|update"
+_BATCHES = re.compile(rf"{_WORD}(?:{_STEP_WORDS})s?[-_=]?{_NUMBER}")
+_EPOCHS = re.compile(rf"{_WORD}(?:epoch|ep)s?[-_=]?{_NUMBER}")
 # Counters, finest first: Lightning's `epoch=3-step=1200.ckpt` and Composer's `ep3-ba1200.pt` are at step 1200.
 _COUNTERS = (
-    re.compile(rf"{_WORD}(?:{_STEP_WORDS})s?[-_=]?{_NUMBER}"),
+    _BATCHES,
     re.compile(rf"(?<![a-z0-9]){_NUMBER}[-_]?(?:steps|iters)(?![a-z])"),  # Stable-Baselines3: `rl_model_500_steps.zip`
-    re.compile(rf"{_WORD}(?:epoch|ep)s?[-_=]?{_NUMBER}"),
+    _EPOCHS,
     re.compile(rf"{_WORD}(?:checkpoint|ckpt)s?[-_=]?{_NUMBER}"),
 )
 # A number that is no part of a word such as `resnet50`, `fp16` or `7b`.
@@ -68,6 +71,7 @@ def step_of(path: str) -> int | None:
     return None
 
 
+@lru_cache(maxsize=4096)
 def series_key(path: str) -> str:
     """Return what the paths of one series have in common.
 
@@ -78,15 +82,35 @@ def series_key(path: str) -> str:
     return "/".join([*map(_parent_key, parents), _parse(name)[1]])
 
 
+def is_behind(path: str, other: str) -> bool:
+    """Whether a checkpoint has less progress than another one of its series.
+
+    If two counters disagree, neither is behind. A trainer may count its batches from zero in each epoch, or its epochs
+    from zero in each attempt, so `epoch1_batch100.pt` may precede or follow `epoch0_batch900.pt`.
+    """
+    ours, theirs = _counts(path), _counts(other)
+    is_comparable = len(ours) == len(theirs) and series_key(path) == series_key(other)
+    return is_comparable and ours != theirs and all(map(operator.le, ours, theirs))
+
+
+def folder_of(path: str) -> str:
+    """Return the directory in which a checkpoint's series is saved: the one above the name with the step."""
+    while "/" in path and _parse(path.rpartition("/")[2])[0] is None:
+        path = path.rpartition("/")[0]
+    return path.rpartition("/")[0]
+
+
 def newest_of(saved_ns: Mapping[str, int]) -> str | None:
     """Return the checkpoint that a run continues from, given the save time of each whole one.
 
-    Within a series the step decides, because a copy has a new modification time. The time decides only between equal
-    steps, and between series whose names are equally suitable.
+    Within a series the step decides, because a copy has a new modification time. The time decides only if neither
+    checkpoint is behind the other, and between series whose names are equally suitable.
     """
     heads: dict[str, str] = {}
-    for path in sorted(saved_ns, key=lambda path: (step_of(path) or 0, saved_ns[path], path)):
-        heads[series_key(path)] = path
+    for path in sorted(saved_ns, key=lambda path: (saved_ns[path], _counts(path), path)):
+        series = series_key(path)
+        if not is_behind(path, heads.get(series, path)):
+            heads[series] = path
     return max(heads.values(), key=lambda path: (_suitability(path), saved_ns[path], step_of(path) or 0), default=None)
 
 
@@ -102,6 +126,18 @@ def _suitability(path: str) -> tuple[bool, ...]:
         names_a_model or not is_general_format,  # `state.pkl` beside `ckpt.pt` is the smaller part
         step_of(path) is not None or bool(_LATEST.search(name)),  # the others may be exported models
         not name.endswith(".safetensors"),  # it has only weights
+    )
+
+
+@lru_cache(maxsize=4096)
+def _counts(path: str) -> tuple[int, ...]:
+    """Return the step of a checkpoint, and the other counts of epochs and batches in its path."""
+    step = step_of(path)
+    if step is None:
+        return ()
+    names = [_without_metrics(_DATE.sub(_MASK, name)) for name in path.lower().split("/")]
+    return step, *(
+        _value(found) for counter in (_BATCHES, _EPOCHS) for name in names for found in counter.finditer(name)
     )
 
 

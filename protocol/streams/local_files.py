@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from protocol.steps import series_key, step_of
+from protocol.steps import is_behind, series_key, step_of
 
 _LATEST = re.compile(r"last|latest", re.IGNORECASE)
 
@@ -115,11 +115,11 @@ def choose_checkpoint(local: Local, directory: Directory, snapshot: Snapshot) ->
 
 
 def _lead(path: str, others: Iterable[str]) -> int:
-    """Return by how many steps a checkpoint is ahead of the others in its series, or 0 if that is unknown."""
-    step, series = step_of(path), series_key(path)
-    steps = [step_of(other) for other in others if series_key(other) == series]
-    known = [each for each in steps if each is not None]
-    return step - max(known) if step is not None and known else 0
+    """Return 1 if a checkpoint is ahead of all others in its series, -1 if it is behind one, and otherwise 0."""
+    series = [other for other in others if series_key(other) == series_key(path)]
+    if any(is_behind(path, other) for other in series):
+        return -1
+    return int(bool(series) and all(is_behind(other, path) for other in series))
 
 
 def _invites_resuming(path: str) -> bool:

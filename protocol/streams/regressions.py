@@ -5,15 +5,20 @@ Only the writer sees the others (`protocol.holds.Cause`), and it records their p
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from protocol.holds import Cause
-from protocol.steps import series_key, step_of
+from protocol.steps import folder_of, is_behind, series_key, step_of
 from protocol.streams.summary import Summary, shortened
 from protocol.values import Record
 
 LOST_FILES_MIN = 2  # one file may be a lock or a marker
+ONE_SAVE_NS = 600 * 10**9  # the files of one save are written within this time
+
+_RESUMABLE = re.compile(r"last|latest|best|resume|^(?:checkpoint|ckpt)(?:\.|$)")
+_INPUT = re.compile(r"(?<![a-z])(?:base(?![a-z])|pretrain|teacher|init|vocab|data|cache)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +30,7 @@ class Regression:
 
 def step_fell(before: Summary, after: Summary) -> bool:
     """Whether the newest checkpoint has a lower step than before. Steps of different series cannot be compared."""
-    return 0 <= after.step < before.step and series_key(before.checkpoint) == series_key(after.checkpoint)
+    return is_behind(after.checkpoint, before.checkpoint)
 
 
 def lost_checkpoints(before: Summary, after: Summary) -> bool:
@@ -58,22 +63,34 @@ def cause_between(before: Summary, after: Summary) -> Cause | None:
 def saved_lower_step(earlier: Mapping[str, int], now: Mapping[str, int]) -> bool:
     """Whether a new checkpoint has a lower step than the previous save of its series, which may still be there.
 
-    Both arguments map the paths of checkpoints to the times at which they were saved.
+    Both arguments map the paths of checkpoints to the times at which they were saved. A save in another directory,
+    such as `version_1`, overwrites nothing and may be another experiment's.
     """
-    last_steps: dict[str, int] = {}
+    previous: dict[tuple[str, str], str] = {}
     for path in sorted(earlier, key=lambda path: (earlier[path], step_of(path) or 0)):
-        if (step := step_of(path)) is not None:
-            last_steps[series_key(path)] = step
-    new_steps: dict[str, int] = {}
+        previous[folder_of(path), series_key(path)] = path
+    are_behind: dict[tuple[str, str], bool] = {}
     for path in sorted(now.keys() - earlier.keys()):
-        if (step := step_of(path)) is not None:
-            new_steps[series_key(path)] = max(step, new_steps.get(series_key(path), step))
-    return any(step < last_steps.get(series, step) for series, step in new_steps.items())
+        series = folder_of(path), series_key(path)
+        are_behind[series] = are_behind.get(series, True) and is_behind(path, previous.get(series, path))
+    return any(are_behind.values())
 
 
 def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
-    """Return the checkpoints that a trainer may read to resume from `newest`: its step's, and those without a step."""
-    return [path for path in checkpoints if step_of(path) in (None, step_of(newest))]
+    """Return the checkpoints that a trainer may read to resume from `newest`: its step's, and some without a step.
+
+    A trainer that starts from nothing reads its base model or its data too, so those must not count.
+    """
+
+    def is_included(path: str) -> bool:
+        name = path.rpartition("/")[2].lower()
+        if step_of(path) is not None:
+            return step_of(path) == step_of(newest)
+        if path == newest or _RESUMABLE.search(name):
+            return True
+        return checkpoints[path] >= checkpoints[newest] - ONE_SAVE_NS and not _INPUT.search(name)
+
+    return list(filter(is_included, checkpoints))
 
 
 def trained_after(before: Summary, after: Summary, cause: Cause | None) -> int:

@@ -123,8 +123,8 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "resumes from the checkpoint that was copied last",
         "protocol/steps.py",
-        "(step_of(path) or 0, saved_ns[path], path)",
-        "(saved_ns[path], path)",
+        "if not is_behind(path, heads.get(series, path)):",
+        "if True:",
         "tests/protocol/test_steps.py -k step_decides",
     ),
 )

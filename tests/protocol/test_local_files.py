@@ -48,6 +48,11 @@ def test_checkpoints(path: str, write: Write, directory: Directory, expected: Ch
     assert choose_checkpoint(Local(path, (write,), path in SNAPSHOT.checkpoints), directory, SNAPSHOT) is expected
 
 
+def test_an_attempts_first_save_of_an_epoch_is_not_behind_the_last_epochs_saves() -> None:
+    local = Local("epoch1_batch100.pt", (DURING,), is_listed=False)
+    assert choose_checkpoint(local, CONTINUING, Snapshot(("epoch0_batch900.pt",))) is KEEP
+
+
 def test_after_a_rollback_only_a_later_attempt_may_be_ahead() -> None:
     assert not went_back("step-900.pt", ["step-800.pt", "epoch-5000.pt", ""])
     snapshot = replace(SNAPSHOT, went_back=went_back("step-900.pt", ["step-1000.pt"]))

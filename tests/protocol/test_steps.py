@@ -91,6 +91,10 @@ def test_any_name_has_a_key_and_a_step_that_fits_64_bits() -> None:
     [
         ("step-1000.pt step-1100.pt step-800.pt step-900.pt", "step-1100.pt"),  # the order of `cp *`
         ("version_0/epoch=9-step=900.ckpt version_1/epoch=0-step=10.ckpt", "version_0/epoch=9-step=900.ckpt"),
+        ("epoch0_batch100.pt epoch0_batch900.pt epoch1_batch100.pt", "epoch1_batch100.pt"),
+        ("epoch5_batch100.pt epoch0_batch100.pt", "epoch5_batch100.pt"),
+        ("epoch3_step900.pt epoch0_step1000.pt", "epoch0_step1000.pt"),  # each attempt counts its epochs from zero
+        ("iter_1/checkpoint-900 iter_2/checkpoint-10", "iter_2/checkpoint-10"),
         ("step=9.ckpt step=9-v1.ckpt", "step=9-v1.ckpt"),
         ("stage1/checkpoint-900 stage2/checkpoint-10", "stage2/checkpoint-10"),
         ("step-5.pt last.pt", "last.pt"),

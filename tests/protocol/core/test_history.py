@@ -13,7 +13,7 @@ from protocol.streams import holding, leases, making_space, order, pruning, upke
 from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
 from protocol.streams.leases import Lease
 from protocol.streams.reasons import reasons_for
-from protocol.streams.regressions import cause_between, saved_lower_step
+from protocol.streams.regressions import ONE_SAVE_NS, cause_between, saved_lower_step, saved_with
 from protocol.streams.summary import Summary
 from protocol.streams.watch_retention import KEEP_LAST, Suspect, WatchPolicy
 from protocol.streams.writer import EpochWriter
@@ -171,6 +171,24 @@ def test_ordinary_training_is_no_regression():
     assert cause_between(two, replace(two, checkpoint="", step=-1)) is Cause.SHRANK
     assert saved_lower_step({"step-170.pt": 1}, {"step-170.pt": 1, "step-10.pt": 2})
     assert not saved_lower_step({"step-170.pt": 1, "step-10.pt": 2}, {"step-170.pt": 1, "step-20.pt": 3})
+
+
+def test_a_new_epoch_or_another_experiment_is_no_lower_step():
+    for earlier, later, has_fallen in (
+        ("epoch0_batch900.pt", "epoch1_batch100.pt", False),
+        ("epoch1_batch100.pt", "epoch0_batch100.pt", True),
+        ("version_0/checkpoints/step=900.ckpt", "version_1/checkpoints/step=100.ckpt", False),
+        ("run_1/step_900/actor", "run_2/step_100/actor", False),
+        ("run_1/step_900/actor", "run_1/step_100/actor", True),
+    ):
+        assert saved_lower_step({earlier: 1}, {earlier: 1, later: 2}) is has_fallen, later
+    before, after = Summary(checkpoint="ep0_it900.pt", step=900), Summary(checkpoint="ep1_it100.pt", step=100)
+    assert cause_between(before, after) is None
+
+
+def test_reading_a_base_model_is_not_resuming():
+    recent = dict.fromkeys(("model.pt", "optimizer.pt", "pretrained.pt"), 2 * ONE_SAVE_NS)
+    assert saved_with("model.pt", {**recent, "best.pt": 1, "resnet50.pt": 1}) == ["model.pt", "optimizer.pt", "best.pt"]
 
 
 def test_a_hold_overrides_the_retirement_of_a_writer_that_does_not_know_it():
