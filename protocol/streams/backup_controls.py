@@ -12,6 +12,7 @@ from protocol.holds import HELD, HOLDS_MAX, Hold, held_snapshot, hold_of
 from protocol.streams.backup_retention import Backup, Document
 from protocol.streams.leases import LEASES, lease_of
 from protocol.streams.summary import Summary, short_name, stream_of
+from protocol.streams.trash import deleted_stream
 from protocol.streams.view import StreamView
 from protocol.values import NO_DIGEST, Record, State
 
@@ -31,9 +32,9 @@ def controlled_stream(name: str) -> str | None:
 
 
 def stream_described_by(record: Record) -> str | None:
-    """Return the stream of a retirement, a hold or a run's lease, or None for any other record."""
+    """Return the stream of a retirement, a deletion, a hold or a run's lease, or None for any other record."""
     retired = retired_epoch(record.name)
-    return retired[0] if retired else controlled_stream(record.name)
+    return retired[0] if retired else deleted_stream(record.name) or controlled_stream(record.name)
 
 
 def is_control_of(stream: str, record: Record) -> bool:

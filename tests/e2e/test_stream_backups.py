@@ -142,6 +142,13 @@ def test_the_final_flush_marks_a_stream_that_was_just_deleted(store: Store, tmp_
         assert fleet.wait_end("a") == 0, lines(fleet, "a")[-10:]
         assert is_marked(store, url)
 
+        fleet.start("a")  # only the bucket has the content
+        fleet.spore("a", "undelete", "watch/run")
+        fleet.until(lambda: not is_marked(store, url), "the mark is removed", GENEROUS_SECONDS)
+        target = ("restore", "run", str(tmp_path / "undeleted"))
+        fleet.until(lambda: not fleet.spore("a", *target, check=False).returncode, "it is restored", GENEROUS_SECONDS)
+        assert (tmp_path / "undeleted/state.dat").read_bytes() == b"state"
+
 
 def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(
     store: Store, tmp_path: Path

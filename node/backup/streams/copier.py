@@ -57,6 +57,8 @@ class StreamCopier:
                 return False
             if not self._context.core.ctx.knows_record(records[-1]) or self._view.retirements.covers(records[-1]):
                 continue
+            if self._is_stored_as_deleted(records[-1]):
+                continue
             try:
                 bundles = await self.store(records)
             except (NoBytesError, BlobChangedError):
@@ -75,6 +77,11 @@ class StreamCopier:
     async def _store_controls(self) -> None:
         if known := backup_controls.known_controls(self._view, self.stream):
             await self._in_thread(partial(self.archive.add_controls, known))
+
+    def _is_stored_as_deleted(self, index: Record) -> bool:
+        """Whether a deleted snapshot is in the backup already. Storing it again would remove its mark."""
+        stored = (each.index for each in self.archive.inventory.complete.values())
+        return self._view.trash.hides(index) and index in stored
 
     def _is_reachable(self, record: Record) -> bool:
         return self._view.is_reachable(record.digest)
@@ -122,8 +129,10 @@ class StreamCopier:
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts))
         self._uploaded.difference_update(parts)
-        for key in backup_retention.removed_documents(epochs, backup):
-            if key in documents or key in held:
+        removed = [key for key in backup_retention.removed_documents(epochs, backup) if key not in held]
+        deleted = [each.key for each in backup.verified if self._view.trash.hides(each.index)]
+        for key in dict.fromkeys([*removed, *deleted]):
+            if key in documents:
                 continue
             if self._context.core.anti_entropy.is_catching_up():
                 return False

@@ -32,7 +32,10 @@ from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
+from protocol.shares.records import is_shared
 from protocol.streams.backup_controls import known_controls, newest_controls, stream_described_by
+from protocol.streams.deleting import indexes_below
+from protocol.streams.trash import deleted_stream
 from protocol.values import NodeId, Record, RecordKey
 from storage.errors import StoreError
 
@@ -114,7 +117,14 @@ class BucketStreams:
     def note(self, record: Record, item: Item | None = None) -> None:
         """Schedule a pass for any record of a stream. With `item`, start it at once and resolve the item."""
         described = stream_described_by(record)
-        name = described or called(record.name)
+        self._schedule(described or called(record.name), record, item)
+        if run := deleted_stream(record.name):  # it also applies to the run's multi-host saves
+            shares = filter(is_shared, indexes_below(self._context.core.streams, run))
+            for name in dict.fromkeys(called(index.name) for index in shares):
+                self._schedule(name, record, None)
+
+    def _schedule(self, name: str, record: Record, item: Item | None) -> None:
+        described = stream_described_by(record)
         own_part = record.origin == self._context.node and not (described or is_index(record.name))
         if item is None and own_part and record.size <= BUNDLED_BYTES_MAX:
             return  # its index follows
@@ -318,7 +328,11 @@ class BucketStreams:
         uploads, inventory = self._uploads, tracked.copier.archive.inventory
         epochs = self._context.core.streams.epochs(tracked.name).values()
         kept = {record.key: record for epoch in epochs for record in epoch.records.values()}
-        verified = {record.key for each in inventory.verified.values() for record in each.records}.intersection(kept)
+        # The mark of a deleted snapshot does not make its records lost, because `spore undelete` may need them.
+        marked = (each for key, each in inventory.complete.items() if inventory.is_removed(key))
+        deleted = [each for each in marked if self._context.core.streams.trash.hides(each.index)]
+        usable = [*inventory.verified.values(), *deleted]
+        verified = {record.key for each in usable for record in each.records}.intersection(kept)
         before = tracked.verified
         gone = before - verified if before is not None else {k for k in kept if uploads.cache.has(uploads.key, k)}
         lost = sorted(key for key in gone - verified if key in kept)

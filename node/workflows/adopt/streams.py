@@ -22,6 +22,7 @@ from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.backup_controls import newest_controls
+from protocol.streams.trash import deleted_stream
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
@@ -134,6 +135,8 @@ def streams_in(records: Iterable[Record]) -> Iterator[tuple[list[Record], list[G
     for record in records:
         if retired := retired_epoch(record.name) or held_snapshot(record.name):
             retirements.setdefault(retired[0], []).append(record)
+        elif deleted := deleted_stream(record.name):
+            retirements.setdefault(deleted, []).append(record)
         elif is_composite(record.name):
             epoch, number = position_of(record.name)
             streams.setdefault(called(record.name), {}).setdefault(epoch, {})[number] = record
