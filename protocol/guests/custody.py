@@ -46,7 +46,7 @@ class Postponed:
 
 @dataclass(slots=True)
 class Token:
-    """What this member remembers about the guests of one token."""
+    """The postponed records and the recent refusals of one token."""
 
     postponed: dict[str, Postponed] = field(default_factory=dict)  # by the record's name
     over_quota_until_ms: int = 0

@@ -27,14 +27,14 @@ SAVES_WITH_FIRST = 5  # a quota of this many saves has space for the first prote
 
 @dataclass(frozen=True, slots=True)
 class Pressure:
-    """What has recently refused the uploads of a token's guests."""
+    """The reasons for which a token's uploads were recently refused."""
 
     over_quota: bool = False
     holders_full: bool = False
 
 
 class Guard:
-    """What one history keeps against the guests of one token, at one moment."""
+    """Applies the rules to one history and one token, at one moment."""
 
     def __init__(self, view: StreamView, access: Access, history: History, pressure: Pressure) -> None:
         self._view, self._access, self._history, self._pressure = view, access, history, pressure

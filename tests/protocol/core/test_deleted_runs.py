@@ -1,4 +1,4 @@
-"""Tests the deletion of a run: what it hides, how it is undone, and when its snapshots are retired."""
+"""Tests how a deleted run is hidden, restored and finally retired."""
 
 from __future__ import annotations
 
