@@ -106,7 +106,8 @@ def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(s
         third.end()
         third.restore(tmp_path / "good", "--snapshot", good)
         assert [path.name for path in (tmp_path / "good").iterdir()] == ["step-800.pt"]
-        third.restore("--rollback", good)
+        third.restore(three.outputs, "--rollback", good)
+        assert [path.name for path in three.outputs.glob("*.pt")] == ["step-800.pt"]
         for run in (third, second):  # both have later checkpoints on their disks
             assert run.start() == "step-800.pt"
             run.end()

@@ -200,6 +200,8 @@ class _Job:
         local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
         plan = Planner(self.root, listing, own, local).plan()
         plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
+        # With --to, a temporary node answers, which knows no directory.
+        plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
         torn = [found.path for found in checkpoints if found.path and not found.whole]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
         fetched_bytes = Staging(f"{work}/tree", source, listing.index).fill(plan.staged)
