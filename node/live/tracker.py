@@ -12,6 +12,7 @@ from pathlib import Path
 
 from node.ingest.log_source import LogSource
 from node.ingest.pages import Outcome, PageReader
+from node.ingest.sqlite.header import used_meta
 from node.ingest.sqlite.offline_copy import (
     LOCAL_QUIET_SECONDS,
     QUIET_SECONDS,
@@ -22,7 +23,7 @@ from node.ingest.sqlite.offline_copy import (
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.ingest.sqlite.row_sample import continues
 from node.ingest.sqlite.snapshot import OUTPACED_SECONDS_MAX, SnapshotFacts, SourceBusyError
-from node.ingest.sqlite.source import DatabaseSource, used_meta
+from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS
 from node.live import marks
 from node.live.capture import Capture, Snapshot

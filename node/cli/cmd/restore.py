@@ -50,10 +50,10 @@ def restore(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Recreate a run or a watched directory from a snapshot, or manage its history.
+    """Recreate a run or a watched directory from a snapshot.
 
     PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Local
-    files that differ are moved to PATH/.spore-aside.
+    files that differ are moved to PATH/.spore-aside. Other options list, hold and roll back snapshots.
     """
     choice = Choice(parse_moment(at), node, snapshot)
     _check_options(path, choice, listing, rollback, hold, release)

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import Found
+from node.ingest.sqlite.header import used_meta
 from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
 from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector
@@ -34,7 +35,6 @@ from node.ingest.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
-from node.ingest.sqlite.source import used_meta
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.effects import Report

@@ -19,10 +19,9 @@ from contextlib import contextmanager, suppress
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.activity import Activity
+from node.ingest.sqlite.header import page_bytes_of
 from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, NotADatabaseError, close_between_copies
 from node.ingest.sqlite.wal import OPEN_FLAGS, WORD, WalFollower, is_at
-from protocol.composites import Meta
-from protocol.replication.protected_copies import USED
 from storage.portable.sqlite_files import SQLITE_MAGIC
 from storage.segments.format import PAGE_SIZES, SQLITE
 
@@ -258,7 +257,7 @@ class DatabaseSource:
         if self.wal.header is not None and self.wal.file_pages:
             page_bytes, pages = self.wal.header.page_bytes, self.wal.file_pages
         else:
-            page_bytes = _page_bytes(header)
+            page_bytes = page_bytes_of(header)
             if len(header) < HEADER_BYTES or not header.startswith(SQLITE_MAGIC) or page_bytes not in PAGE_SIZES:
                 self.gap = True
                 raise NotADatabaseError(f"{self.path} is empty or is not a SQLite database")
@@ -282,18 +281,6 @@ class _WalNews:
 
 def _counter_in(header: bytes) -> int:
     return int.from_bytes(header[journal.CHANGE_COUNTER])
-
-
-def used_meta(header: bytes, size: int) -> Meta:
-    """Return the metadata that states a database's size without its free pages, which `DELETE` leaves in the file."""
-    if len(header) < HEADER_BYTES or not header.startswith(SQLITE_MAGIC):
-        return ()
-    free_bytes = int.from_bytes(header[36:40]) * _page_bytes(header)
-    return ((USED, max(1, size - free_bytes)),)
-
-
-def _page_bytes(header: bytes) -> int:
-    return 1 << 16 if header[16:18] == b"\0\1" else int.from_bytes(header[16:18])
 
 
 def _pages_in_use(header: bytes) -> int:

@@ -19,9 +19,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
+from typing import TYPE_CHECKING
 
-from node.workflows.run.kills import KillMonitor
 from node.workflows.run.processes import ProcessTree
+
+if TYPE_CHECKING:
+    from node.workflows.run.kills import KillMonitor
 
 STOPPING = (SIGTERM, SIGINT, SIGHUP, SIGQUIT)
 FORWARDED = (*STOPPING, SIGUSR1, SIGUSR2)
@@ -110,7 +113,10 @@ class Supervisor:
         signal.signal(SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the exit code
         with self.blocking():
             self._started = True
-            self._monitor = None if self._folder is None else KillMonitor(self._folder, self.agents)
+            if self._folder is not None:
+                from node.workflows.run.kills import KillMonitor  # it needs more than the standard library
+
+                self._monitor = KillMonitor(self._folder, self.agents)
             prepare, group = partial(_prepare_child, prctl), None if _has_terminal() else 0
             # The command inherits open descriptors as it would from a shell; ours are all closed on exec.
             child = subprocess.Popen(command, env=env, process_group=group, close_fds=False, preexec_fn=prepare)  # noqa: PLW1509
