@@ -154,3 +154,10 @@ def test_old_history_makes_room_for_the_newest_save(tmp_path):
         train(machine, "large", 4, size=2_000_000)
         assert [row["save"] for row in listed(machine, "large") if row["checkpoint"]] == [4, 3, 2]
         assert "no space for the newest save" in (machine.data / "agent.log").read_text()
+
+        with Client(machine.data) as client:
+            for row in listed(machine, "large"):
+                client.ask("hold", name="large", label=f"save-{row['save']}", snapshot=row["snapshot"])
+        (machine.outputs.parent / "plan").write_text("1 2000000")
+        machine.start("large", [sys.executable, "-c", TRAINER, machine.outputs, "large"])
+        machine.heard("warning: large has no space for its newest save")

@@ -207,12 +207,13 @@ class RunsHandler:
 
     def _news(self, run: str, taken_by: str) -> RunNews:
         notice, watch = self._notice(), self.agent.watches.active.get(run)
+        alert = (watch.pruner.alert or self.agent.watches.shares.alerts.get(run, "")) if watch else ""
         return {
             "taken_by": taken_by,
             "deadline": notice["at"],
             "notice": notice["why"],
             "protections": protections_of(self.agent.core.streams, run),
-            "alert": watch.pruner.alert if watch else "",
+            "alert": alert,
         }
 
     def _notice(self) -> dict[str, Any]:

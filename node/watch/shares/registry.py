@@ -52,6 +52,7 @@ class Shares:
         self._context = context
         self.directories: dict[str, Shared] = {}  # by real path, oldest first
         self._newest: dict[str, Shared] = {}  # this node's last share in each directory of names
+        self.alerts: dict[str, str] = {}  # by run, while its newest save is refused for lack of space
         self._saving = asyncio.Lock()
         self.starts: dict[str, JobStart] = {}  # by the id of each job's watch that began under this agent
 
@@ -97,6 +98,7 @@ class Shares:
         """Until a save is durable, make space for it. The first host also prunes whenever the save has advanced."""
         core, folder, began = self._context.core, shared.name.rpartition("/")[0], time.monotonic()
         state, space_at, was_blocked = None, began + 1.0, False
+        run = short_name(run_of(shared.name))
         while self._is_last(shared) and (save := core.streams.save(shared.name, shared.epoch)):
             before, state = state, (save.is_whole, save.is_whole and core.streams.has_copies(save.records))
             with suppress(StreamError):  # the disk takes no writes; the next save prunes again
@@ -106,9 +108,10 @@ class Shares:
                     space_at = time.monotonic() + SPACE_SECONDS
                     if await make_space(self._context, folder) and not was_blocked:
                         was_blocked = True
-                        run = short_name(run_of(shared.name))
-                        self._context.report(Report("error", "save_refused", f"{run} {BLOCKED.format(name=run)}"))
+                        self.alerts[run] = f"{run} {BLOCKED.format(name=run)}"
+                        self._context.report(Report("error", "save_refused", self.alerts[run]))
             if state[1]:
+                self.alerts.pop(run, None)
                 return
             await asyncio.sleep(pause_after(began))
 
