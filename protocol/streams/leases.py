@@ -3,18 +3,24 @@
 The lease with the highest timestamp wins on every node, so the timestamp serves as a term. Only a node that has caught
 up with the cluster starts a new term, by a large step. Every other write adds one. However often a node that is cut
 off rewrites its lease, it therefore stays below any attempt that began meanwhile, and so do its snapshots.
+
+A term comes from its node's clock, so one that nobody has heard of could outrank a later one. An attempt therefore
+first announces its term in an ordinary write, and starts it only if it still has the lease after catching up again.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from protocol.clock import COUNTER_BITS, SCANNED_MAX
+from protocol.clock import COUNTER_BITS, FOLLOWED_MAX, SCANNED_MAX
 from protocol.composites import Position
 from protocol.context import Context
 from protocol.events import Declare
 from protocol.fleet import WATCH_KIND
+from protocol.gossip.members import Membership
 from protocol.names import RESERVED_KIND
+from protocol.swim.claims import Standing
 from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
 
 LEASES = f"{RESERVED_KIND}/runs/{WATCH_KIND}/"
@@ -43,6 +49,7 @@ class Lease:
     result: Result | None = None
     node: NodeId = ""
     stamp: Hlc = 0
+    announced: Hlc = 0  # the last term that an attempt was about to start
 
     def meta(self) -> tuple[tuple[str, str | int], ...]:
         fields: dict[str, str | int] = {"state": self.state, "token": self.token}
@@ -53,6 +60,8 @@ class Lease:
         if self.result is not None:
             fields["snapshot"] = str(self.result.position)
             fields["above"] = self.result.above
+        if self.announced:
+            fields["announced"] = self.announced
         return tuple(sorted(fields.items()))
 
 
@@ -63,7 +72,8 @@ def lease_of(record: Record | None) -> Lease | None:
     position = Position.parse(text_in(meta, "snapshot"))
     result = Result(position, number_in(meta, "above") or 0) if position else None
     state, token = text_in(meta, "state"), text_in(meta, "token")
-    return Lease(state, token, number_in(meta, "exit"), text_in(meta, "note"), result, record.origin, record.hlc)
+    exit_code, announced = number_in(meta, "exit"), number_in(meta, "announced") or 0
+    return Lease(state, token, exit_code, text_in(meta, "note"), result, record.origin, record.hlc, announced)
 
 
 def current_lease(ctx: Context, run: str) -> Lease | None:
@@ -75,6 +85,34 @@ def next_stamp(ctx: Context, run: str, starts_term: bool) -> Hlc:
     known = ctx.current(LEASES + run)
     last = known.hlc if known else SCANNED_MAX
     return max(last + TERM, ctx.now_ms << COUNTER_BITS) if starts_term else last + 1
+
+
+def next_term(ctx: Context, run: str) -> Hlc:
+    """Return the term that an attempt announces. It is above the last one, whether or not that was started."""
+    known = current_lease(ctx, run)
+    announced = min(known.announced, FOLLOWED_MAX) if known else 0
+    return max(next_stamp(ctx, run, True), announced + TERM)
+
+
+def count_silent(members: Membership, nodes: Iterable[NodeId], answered: Collection[NodeId]) -> int:
+    """Count the nodes that still seem alive, but are suspected or did not answer. Failure detection takes seconds."""
+    silent = 0
+    for node in nodes:
+        if members.is_alive(node) and node not in answered:
+            peer = members.peers[node]
+            was_asked = node in members.sessions or peer.failed_dials > 0 or peer.dialling_until_ms > 0
+            silent += was_asked or members.standing(node) is not Standing.ALIVE
+    return silent
+
+
+def may_start_term(present: int, absent: int, silent: int) -> bool:
+    """Whether a majority of the persistent nodes is in contact. The `silent` ones are among those `present`."""
+    return not is_outnumbered(present - silent, absent + silent)
+
+
+def started(run: str, lease: Lease) -> Declare:
+    """Return the event that starts the term which a lease has announced."""
+    return Declare(0, LEASES + run, lease.meta(), lease.announced)
 
 
 def is_outnumbered(present: int, absent: int) -> bool:

@@ -24,6 +24,7 @@ from simulations.engine.disks import LocalDisk
 
 WEEK_MS = 7 * 24 * 3_600_000
 EXTRA_MAX = 4  # checkpoints besides the last saves and the held ones
+GUEST_EXTRA_MAX = 2  # members keep what was handed to a guest, and release no protection because of its steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,6 +247,8 @@ class RunRules:
         root = self.snapshots[current.name].root
         unheld = [each for each in listed if each not in self.wanted and each.root is root]
         newest = {each.content.saves[-1] for each in unheld if each.content.saves}
-        if len(newest) <= keep_last + EXTRA_MAX or self._was_attacked:
+        has_guests = any(each.attempt.node not in self.oracle.fleet.hosts for each in self.snapshots.values())
+        bound = keep_last + EXTRA_MAX + GUEST_EXTRA_MAX * has_guests
+        if len(newest) <= bound or self._was_attacked:
             return []
-        return [f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {keep_last + EXTRA_MAX}"]
+        return [f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {bound}"]

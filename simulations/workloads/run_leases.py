@@ -12,7 +12,7 @@ from simulations.workloads.programs import Program, Step, accepted
 
 RUNNING, ENDED = "running", "ended"  # the states in which an attempt ends make no difference to the next one
 POLL_MS = 200
-STRAGGLERS_MS, CONCLUDE_MS = 2_000, 500
+STRAGGLERS_MS, CONCLUDE_MS, ANNOUNCE_MS = 2_000, 500, 5_000
 ANSWER_HERE_MS, ANSWER_ALIVE_MS, ANSWER_DOWN_MS = 3_000, 15_000, 1_000
 
 
@@ -60,9 +60,18 @@ class Tenure:
         lease = self.lease()
         if lease is not None and lease.state == RUNNING and (yield from self._is_answered(lease)):
             return False
-        starts_term = has_caught_up and not leases.is_outnumbered(*self.count())
-        stamp = yield from self._write(RUNNING, None, starts_term)
-        self.term = stamp if starts_term else 0
+        yield from self._write(RUNNING, None, leases.next_term(self.node.core.ctx, self.run) if has_caught_up else 0)
+        if not has_caught_up:
+            return True
+        core, since_ms = self.node.core, self.node.clock_ms()
+        is_heard = yield from self.catch_up(ANNOUNCE_MS)
+        lease = self.lease()
+        if lease is None or lease.token != self.token:
+            return False
+        silent = leases.count_silent(core.members, self._keepers(), core.anti_entropy.level_with(since_ms))
+        if is_heard and leases.may_start_term(*self.count(), silent):
+            accepted((yield [leases.started(self.run, lease)]))
+            self.term = lease.announced
         return True
 
     def _is_answered(self, lease: Lease) -> Step[bool]:
@@ -87,7 +96,7 @@ class Tenure:
         if lease is None or claim is None or lease.token != self.token:
             return
         if ("lease", lease.stamp) in claim.meta:
-            yield from self._write(RUNNING, None, False)
+            yield from self._write(RUNNING, None)
 
     def conclude(self) -> Step[bool]:
         """Whether the attempt may call its durable snapshot safe, because no other attempt can have replaced it."""
@@ -98,11 +107,9 @@ class Tenure:
         """Release the lease, and make `final` the run's current snapshot."""
         if not self.taken_by():
             result = order.result_for(self.node.core.streams, self.run, final, self.term) if final else None
-            yield from self._write(ENDED, result, False)
+            yield from self._write(ENDED, result)
 
-    def _write(self, state: str, result: Result | None, starts_term: bool) -> Step[Hlc]:
-        known = self.lease()
-        lease = Lease(state, self.token, result=result or (known.result if known else None))
-        answers = accepted((yield [leases.written(self.node.core.ctx, self.run, lease, starts_term)]))
-        assert answers[0].record is not None
-        return answers[0].record.hlc
+    def _write(self, state: str, result: Result | None, announced: Hlc = 0) -> Program:
+        known = self.lease() or Lease("", "")
+        lease = Lease(state, self.token, result=result or known.result, announced=announced or known.announced)
+        accepted((yield [leases.written(self.node.core.ctx, self.run, lease)]))

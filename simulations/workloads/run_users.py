@@ -100,8 +100,8 @@ class RunUsers:
             known = tenure.lease()
             if has_caught_up and (yield from tenure.acquire(True)):
                 attempt = self.rules.began(tenure.token, node.name, bool(tenure.term), known.token if known else "")
-                yield from tenure.end(index)
-                if not tenure.taken_by():
+                yield from tenure.end(index if tenure.term else None)
+                if tenure.term and not tenure.taken_by():
                     node.count_hit("run_rolled_back")
                     self.rules.succeeded(attempt, index, node.core.streams.is_durable(index))
         except RefusedError:

@@ -163,9 +163,9 @@ class RunWatch:
 
     def prune(self) -> Program:
         view, stream, history = self.view, self.stream, self._history()
-        for index in history[:2]:
-            if index.origin == self.node.name and view.is_durable(index):
-                self.rules.reported_durable(index)
+        durable = next(filter(view.is_durable, history[:2]), None)
+        if durable is not None and durable.origin == self.node.name:
+            self.rules.reported_durable(durable)
         branches = upkeep.abandoned(view, stream, history)
         policy = self._policy(history, upkeep.suspects_among(view, branches))
         if decisions := policy.decisions():

@@ -190,13 +190,17 @@ class Runs:
         if not self._aged:
             self._aged = True
             self._check_choices(living)
+            latest_ms = max(node.clock_ms() for node in self.nodes)
+            for node in self.nodes:  # while the clocks differ, protections end at different times
+                node.skip_time(latest_ms - node.clock_ms())
             self._skip(self.random.choice(LAST_SKIPS_MS))
+            self._tidied_ms = self.env.schedule.now_ms
             for node in living:
                 node.handle(CatchUp())  # sooner than the periodic comparison
         up_to_date = [node for node in living if node.core.streams.is_up_to_date()]
         if up_to_date:
             self._tidy(self.random.choice(up_to_date))
-        if not up_to_date or self._tidied_ms == self.env.schedule.now_ms:
+        if not up_to_date or self.env.schedule.now_ms - self._tidied_ms <= LEFTOVER_POLL_MS:
             return ["the run's history is still being pruned"]
         problems = [
             problem for node in living for problem in self.rules.parts.garbage(node.name, node.disk, node.clock_ms())

@@ -17,7 +17,7 @@ from simulations.workloads.run_directories import Layout
 from simulations.world import World
 
 pytestmark = pytest.mark.system
-SEEDS = range(1, 13)
+SEEDS = range(1, 17)
 SAVE_BYTES = 300_000
 
 
