@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from tests.blackbox.oracle import KEEP, Rule, Violation
 
 EXTRA_MAX = 4  # the saves that a run may keep besides the last ones
+HANDED_OVER_MAX = 1  # more, if a guest has continued the run: the last save of the members
 SAFE_CODES = (0, 75)
 
 Files = Mapping[str, str]  # path -> fingerprint
@@ -29,6 +30,7 @@ class RunHistory:
         self.name = name
         self.best = 0  # the highest step that was reported as durable
         self._steps: dict[str, int] = {}  # of each whole save, by the fingerprint of its weights
+        self._saves_max = KEEP + EXTRA_MAX
         self._result: Files | None = None
 
     def saved(self, fingerprint: str, step: int) -> None:
@@ -37,8 +39,10 @@ class RunHistory:
     def acknowledged(self, fingerprint: str) -> None:
         self.best = max(self.best, self._steps.get(fingerprint, 0))
 
-    def began(self) -> None:
+    def began(self, on_guest: bool = False) -> None:
         """Record that a new attempt may replace the result of the previous one."""
+        if on_guest:
+            self._saves_max = KEEP + EXTRA_MAX + HANDED_OVER_MAX
         self._result = None
 
     def ended(self, code: int, files: Files) -> None:
@@ -67,6 +71,6 @@ class RunHistory:
         saves = {snapshot.checkpoint for snapshot in snapshots if snapshot.checkpoint}
         if torn := sorted(saves - self._steps.keys()):
             found.append(Violation(Rule.WRONG, f"the checkpoints {torn} of {self.name} are no whole saves"))
-        if len(saves) > KEEP + EXTRA_MAX:
+        if len(saves) > self._saves_max:
             found.append(Violation(Rule.UNBOUNDED, f"{self.name} keeps {len(saves)} saves"))
         return found

@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.blackbox import fingerprints, trainer
 from tests.blackbox.attempts import Attempt
-from tests.blackbox.cluster import PATIENCE_SECONDS, Cluster, Machine, StuckError, log
+from tests.blackbox.cluster import GUEST_SLOT, PATIENCE_SECONDS, Cluster, Machine, StuckError, log
 from tests.blackbox.oracle import Rule, Violation
 from tests.blackbox.project import RESTORE_SECONDS
 from tests.blackbox.run_history import Files, RunHistory, Snapshot
@@ -51,7 +51,7 @@ class Run:
         outputs.parent.mkdir(exist_ok=True)
         log_file = outputs.with_name(f"{next(self._attempts)}-{machine.label}.log")
         log.info("%s starts on %s; see %s", self.name, machine.label, log_file)
-        self.history.began()
+        self.history.began(on_guest=machine.slot == GUEST_SLOT)
         options = ["--name", self.name, "--data-dir", machine.disk, "--again"]
         with Attempt(options, outputs, self.layout, log_file, machine.environment()) as attempt:
             yield Training(self, machine, attempt)

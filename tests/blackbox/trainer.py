@@ -27,8 +27,9 @@ def fingerprint(content: bytes) -> str:
 
 
 def weights_in(output: Path) -> list[Path]:
-    """Return the weights of each checkpoint, the highest step last."""
-    folders = sorted(output.glob(f"checkpoint-*/{WEIGHTS}"), key=lambda path: int(path.parent.name.partition("-")[2]))
+    """Return the weights of each checkpoint, the highest step last. Like Transformers, it skips NAME~incomplete."""
+    folders = list(output.glob(f"checkpoint-*[0-9]/{WEIGHTS}"))
+    folders.sort(key=lambda path: int(path.parent.name.removeprefix("checkpoint-")))
     return [*folders, *output.glob(LAST)]
 
 

@@ -124,7 +124,7 @@ def _converges(run: Run, cluster: Cluster) -> bool:
         if is_pruned or is_late:
             differences = run.judge(witness)
             for difference in differences:
-                log.info("not converged: %s", difference)
+                log.info("not converged: %s; kept: %s", difference, [row["kept"] for row in run.listed(witness)])
             if not differences or is_late:
                 run.report(differences)
                 return not differences
