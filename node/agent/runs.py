@@ -38,6 +38,7 @@ ANSWER_HERE_SECONDS, ANSWER_ALIVE_SECONDS, ANSWER_DOWN_SECONDS = 3.0, 15.0, 1.0
 SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 PROBE_SECONDS_MAX = 1.0  # between requests for the peers' sketches
 CONCLUDE_SECONDS = 0.5  # to hear of a later attempt, before the last snapshot of this one is called safe
+ANNOUNCE_SECONDS = 5.0  # for the peers to hear of a new term
 STRAGGLERS_SECONDS = 2.0  # for the remaining peers once enough have answered; a destroyed one never does
 
 
@@ -159,11 +160,24 @@ class RunLeases:
         lease = self.lease(run)
         if lease is not None and text_in(lease.meta, "state") in (RUNNING, INTERRUPTED):
             await self._claim(run, lease)
-        present, absent = self._count()
-        starts_term = self._has_caught_up and not leases.is_outnumbered(present, absent)
-        stamp = await self._write(run, token, RUNNING, starts_term=starts_term)
-        self.tenures[run] = Tenure(token, stamp if starts_term else 0)
+        announces = self._has_caught_up and not leases.is_outnumbered(*self._count())
+        announced = leases.next_term(self._context.core.ctx, run) if announces else 0
+        await self._write(run, token, RUNNING, announced=announced)
+        self.tenures[run] = Tenure(token, await self._start_term(run, token) if announces else 0)
         self._keep_live(run, token)
+
+    async def _start_term(self, run: str, token: str) -> Hlc:
+        """Start the announced term once the cluster has heard of it. Returns 0 if it has not. Raises ApiError."""
+        core, since_ms = self._context.core, self._context.now_ms()
+        is_heard = await self._catch_up(ANNOUNCE_SECONDS)
+        lease = leases.current_lease(core.ctx, run)
+        if lease is None or lease.token != token:
+            message = f"the run {run.partition(SEAT)[0]} has just started elsewhere; stop it, or use another --name"
+            raise ApiError(message, code=Code.CONFLICT)
+        silent = leases.count_silent(core.members, self._keepers(), core.anti_entropy.level_with(since_ms))
+        if not (is_heard and leases.may_start_term(*self._count(), silent)):
+            return 0
+        return (await self._declare(leases.started(run, lease))).hlc
 
     async def _claim(self, run: str, lease: Record) -> None:
         context, members, began = self._context, self._context.core.members, time.monotonic()
@@ -238,6 +252,10 @@ class RunLeases:
             raise ApiError(message, code=Code.PEER_UNREACHABLE)
         token = secrets.token_hex(8)
         await self.acquire(run, token)
+        if not self.tenures[run].term:
+            await self.end(run, token, STOPPED, -1)
+            message = f"{run} was not rolled back, because too few nodes answer; see `spore peers`"
+            raise ApiError(message, code=Code.PEER_UNREACHABLE)
         for event in for_saves():
             await self._declare(event)
         self.tenures[run].final = index
@@ -258,7 +276,7 @@ class RunLeases:
             expiry.cancel()
 
     async def _write(
-        self, run: str, token: str, state: str, code: int = -1, result: Result | None = None, starts_term: bool = False
+        self, run: str, token: str, state: str, code: int = -1, result: Result | None = None, announced: Hlc = 0
     ) -> Hlc:
         """Write a lease, and return its timestamp.
 
@@ -269,7 +287,9 @@ class RunLeases:
         writer, note = self._notes.get(run) or (known.token, known.note)
         exit_code = code if code >= 0 else None
         lease = Lease(state, token, exit_code, note if writer == token else "", result or known.result)
-        return (await self._declare(leases.written(ctx, run, lease, starts_term))).hlc
+        return (
+            await self._declare(leases.written(ctx, run, replace(lease, announced=announced or known.announced)))
+        ).hlc
 
     async def _declare(self, event: Declare) -> Record:
         answer = await self._context.ask(lambda number: replace(event, request=number))

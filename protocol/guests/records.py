@@ -15,7 +15,7 @@ from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record, State, number_in
 
 # The metadata that writers increase to outrank each other. A value near the limit of an integer would be final.
-COUNTERS = ("generation", "watch_generation", "above", "save", "change", "trained")
+COUNTERS = ("generation", "watch_generation", "above", "announced", "save", "change", "trained")
 COUNTER_LEAD_MAX = 3_600_000 << COUNTER_BITS  # above this node's clock; a generation may be a timestamp
 COUNTER_STEP_MAX = 1 << 32  # or above the highest known value, which a member with a wrong clock may have set
 SAVE_OPEN_MS = 3_600_000  # a host may add files to a whole save for this long
