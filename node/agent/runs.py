@@ -287,9 +287,9 @@ class RunLeases:
         writer, note = self._notes.get(run) or (known.token, known.note)
         exit_code = code if code >= 0 else None
         lease = Lease(state, token, exit_code, note if writer == token else "", result or known.result)
-        return (
-            await self._declare(leases.written(ctx, run, replace(lease, announced=announced or known.announced)))
-        ).hlc
+        lease = replace(lease, announced=announced or known.announced)
+        record = await self._declare(leases.written(ctx, run, lease))
+        return record.hlc
 
     async def _declare(self, event: Declare) -> Record:
         answer = await self._context.ask(lambda number: replace(event, request=number))
