@@ -58,7 +58,7 @@ class WatchPolicy:
         count = self._keep_last or KEEP_LAST
         saves = last_saves(history, count)
         recent = {content_of(index) for index in (*history[:1], *saves)}
-        aged = [*history[:1], *filter(keeps_by_age, history[1:])]
+        aged = [*history[:1], *(index for index in history[1:] if keeps_by_age(index, history[0]))]
         extra = keeping.choose(self.protected, list(map(point_of, aged)), recent, self._now_ms, self._is_durable)
         return [
             *(Kept(index, Rule.CURRENT) for index in self._current),
@@ -208,9 +208,15 @@ def hourly(history: Sequence[Record], saves: Sequence[Record], now_ms: int) -> l
     return list(hours.values())
 
 
-def keeps_by_age(index: Record) -> bool:
-    """A user who asked for fewer saves than the default wants to save space. Each snapshot states that for itself."""
-    return (Summary.of(index).keep_last or KEEP_LAST) >= KEEP_LAST
+def keeps_by_age(index: Record, newest: Record) -> bool:
+    """Whether age may keep a snapshot. One from before the first save would take the place of a save.
+
+    A user who asked for fewer saves than the default wants to save space. Each snapshot states that for itself.
+    """
+    summary = Summary.of(index)
+    if Summary.of(newest).checkpoint and not summary.checkpoint:
+        return False
+    return (summary.keep_last or KEEP_LAST) >= KEEP_LAST
 
 
 def last_complete(history: Sequence[Record]) -> list[Record]:

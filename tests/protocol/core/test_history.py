@@ -162,6 +162,13 @@ def test_a_partial_snapshot_does_not_replace_the_last_complete_one():
     assert [summary.partial for summary in run.summaries()] == [1, 0]
 
 
+def test_the_snapshot_before_the_first_save_does_not_stand_for_an_older_save():
+    run = Run()
+    run.snapshot()
+    run.train(*range(1, 10), every_ms=HOUR_MS // 6)
+    assert 0 < run.steps()[0] <= 3
+
+
 def test_ordinary_training_is_no_regression():
     two = Summary(checkpoint="step-2.pt", step=2, files=4, loose=2, size=2_001, save_size=1_000)
     assert cause_between(two, replace(two, files=3, size=1_000)) is None  # rotation
