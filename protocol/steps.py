@@ -51,6 +51,7 @@ _DIGITS = re.compile(r"[0-9]+")
 
 _LATEST = re.compile(r"last|latest")
 _ACCESSORY = re.compile(r"(?<![a-z])(?:optim|optimizer|scheduler|scaler|rng|replay|vecnormalize)(?![a-z])")
+_SETTING = re.compile(r"(?<![a-z])(?:args|arguments|config|hparams|options|opts|vocab|tokenizer)(?![a-z])")
 _COMBINED = re.compile(r"[-_](?:and|with)[-_]")  # `model_and_optim`
 _MODEL = re.compile(r"model|weights|checkpoint|ckpt|last")
 _TRAINER_ENDINGS = (".ckpt", ".pt", ".pth", ".tar", ".keras", ".safetensors")
@@ -93,6 +94,12 @@ def is_behind(path: str, other: str) -> bool:
     return is_comparable and ours != theirs and all(map(operator.le, ours, theirs))
 
 
+def is_setting(path: str) -> bool:
+    """Whether a file in a checkpoint's format is named like a run's settings, such as `args.pt`."""
+    name = path.rpartition("/")[2].lower()
+    return bool(_SETTING.search(name)) and not _MODEL.search(name) and step_of(path) is None
+
+
 def folder_of(path: str) -> str:
     """Return the directory in which a checkpoint's series is saved: the one above the name with the step."""
     while "/" in path and _parse(path.rpartition("/")[2])[0] is None:
@@ -121,6 +128,7 @@ def _suitability(path: str) -> tuple[bool, ...]:
     is_accessory = bool(_ACCESSORY.search(name)) and not _COMBINED.search(name)
     is_general_format = _ENDING.sub("", name) != name and not name.endswith(_TRAINER_ENDINGS)
     return (
+        not is_setting(path),
         not is_accessory,  # `optimizer.pt` is saved after the model that it belongs to
         "best" not in name,
         names_a_model or not is_general_format,  # `state.pkl` beside `ckpt.pt` is the smaller part

@@ -68,13 +68,17 @@ class Progress:
     def regression(self) -> Cause | None:
         """Return the regression that the next snapshot has, if its record will not show it."""
         changes, listing, reads = self._changes, self._listing, self._reads
-        if changes.saved and reads is not None and not (reads.was_read or reads.is_blind):
+        if self._has_trained() and reads is not None and not (reads.was_read or reads.is_blind):
             return Cause.NOT_RESUMED
         if regressions.saved_lower_step(changes.earlier, listing.index.checkpoints):
             return Cause.STEP_FELL
         if (changes.replaced or listing.remounted) and self._has_edits():
             return Cause.MOUNT_CHANGED
         return None
+
+    def _has_trained(self) -> bool:
+        changes, checkpoints = self._changes, self._listing.index.checkpoints
+        return changes.saved and not regressions.saved_only_settings(changes.earlier, checkpoints)
 
     def _has_edits(self) -> bool:
         rewritten = self._listing.rewritten
@@ -99,7 +103,7 @@ class Progress:
         return replace(summary, trained=regressions.trained_after(before, summary, cause))
 
     def committed(self) -> None:
-        if self._changes.saved:
+        if self._has_trained():
             self.close()
         self._changes = _Changes(earlier=dict(self._listing.index.checkpoints))
         self._listing.rewritten.clear()

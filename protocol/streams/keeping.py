@@ -62,6 +62,7 @@ class Point:
     content: Hashable  # equal for snapshots with the same checkpoint; they count once
     time_ms: int
     progress: tuple[int, ...]  # higher is better
+    saves: int = 0  # since the training began, if that is known
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +106,7 @@ def choose(
     A protected snapshot that is not durable displaces none, and stays only while it has a place among them.
     """
     ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
-    durable = [each for each in ranked if each.durable]
+    durable = _with_longest_second([each for each in ranked if each.durable])
     taken = {*kept_anyway, *(each.point.content for each in durable)}
     rest = [(each.point, _kept(each)) for each in durable[PROTECTED_FIRST:]]
     for point, kept in _by_age(points, now_ms, is_durable):
@@ -141,6 +142,14 @@ def _distinct(ranked: Iterable[Protected]) -> list[Protected]:
     for each in sorted(ranked, key=lambda each: not each.durable):
         chosen.setdefault(each.point.content, each)
     return sorted(chosen.values(), key=_protection_rank, reverse=True)
+
+
+def _with_longest_second(ranked: list[Protected]) -> list[Protected]:
+    """Give the second place to the longest training, because a step may be missing or restart in each epoch."""
+    longest = max(ranked, key=lambda each: each.point.saves, default=None)
+    if longest is None or longest is ranked[0]:
+        return ranked
+    return [ranked[0], longest, *(each for each in ranked[1:] if each is not longest)]
 
 
 def _kept(protected: Protected) -> Kept:

@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from protocol.holds import Cause
-from protocol.steps import folder_of, is_behind, series_key, step_of
+from protocol.steps import folder_of, is_behind, is_setting, series_key, step_of
 from protocol.streams.summary import Summary, shortened
 from protocol.values import Record
 
 LOST_FILES_MIN = 2  # one file may be a lock or a marker
+SCRATCH_FILES_MAX = 20  # a run's command may delete this many beside its checkpoints, as after each evaluation
 ONE_SAVE_NS = 600 * 10**9  # the files of one save are written within this time
 
 _RESUMABLE = re.compile(r"last|latest|best|resume|^(?:checkpoint|ckpt)(?:\.|$)")
@@ -40,6 +41,8 @@ def lost_checkpoints(before: Summary, after: Summary) -> bool:
 def lost_files(before: Summary, after: Summary) -> bool:
     """Whether half of the files outside checkpoints are gone. Files that became part of a checkpoint are not."""
     lost = min(before.loose - after.loose, before.files - after.files)
+    if after.command and after.checkpoint and lost <= SCRATCH_FILES_MAX:
+        return False
     is_emptied = lost > 0 and not after.files
     return is_emptied or (lost >= LOST_FILES_MIN and 2 * lost >= before.loose)
 
@@ -88,9 +91,15 @@ def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
             return step_of(path) == step_of(newest)
         if path == newest or _RESUMABLE.search(name):
             return True
-        return checkpoints[path] >= checkpoints[newest] - ONE_SAVE_NS and not _INPUT.search(name)
+        return checkpoints[path] >= checkpoints[newest] - ONE_SAVE_NS and not (_INPUT.search(name) or is_setting(path))
 
     return list(filter(is_included, checkpoints))
+
+
+def saved_only_settings(earlier: Mapping[str, int], now: Mapping[str, int]) -> bool:
+    """Whether all new checkpoints are settings, which a trainer may write before it reads its checkpoint."""
+    saved = [path for path in now if earlier.get(path) != now[path]]
+    return bool(saved) and all(map(is_setting, saved))
 
 
 def trained_after(before: Summary, after: Summary, cause: Cause | None) -> int:

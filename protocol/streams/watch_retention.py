@@ -151,7 +151,7 @@ def _same_step(protected: Protected, index: Record) -> bool:
 
 
 def point_of(index: Record) -> Point:
-    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index))
+    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), Summary.of(index).trained)
 
 
 def content_of(index: Record) -> Hashable:

@@ -34,6 +34,15 @@ for step in range(step + 1, step + saves + 1):
         assert client.ask("snapshot", name=name, timeout_seconds=120)["durable"]
 sys.exit(3)
 """
+SAVES_SETTINGS = """
+import os, sys, zipfile
+from node.ipc.client import Client
+from pathlib import Path
+with zipfile.ZipFile(Path(sys.argv[1], "args.pt"), "w") as file:
+    file.writestr("pid", str(os.getpid()))
+with Client(Path(os.environ["SPORE_DIR"])) as client:
+    client.ask("snapshot", name=sys.argv[2], timeout_seconds=120)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -79,6 +88,18 @@ def known_everywhere(fleet, machine, name):
 
 def step_in(folder):
     return int(zipfile.ZipFile(folder / "ckpt.pt").read("step"))
+
+
+def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression(fleet, machine):
+    in_directory(machine, "settings")
+    command = [sys.executable, "-c", SAVES_SETTINGS + TRAINER, machine.outputs, "settings"]
+    (machine.outputs.parent / "plan").write_text("1 10")
+    for resumes, warns in ((False, False), (True, False), (False, True)):
+        (machine.outputs.parent / "resume").unlink(missing_ok=True)
+        if resumes:
+            (machine.outputs.parent / "resume").touch()
+        assert machine.run("settings", command) == 3, machine.said()
+        assert ("without reading" in machine.said()) is warns
 
 
 def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(fleet, machine):

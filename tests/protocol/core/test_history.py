@@ -169,6 +169,23 @@ def test_the_snapshot_before_the_first_save_does_not_stand_for_an_older_save():
     assert 0 < run.steps()[0] <= 3
 
 
+def test_a_crash_loop_with_numbered_checkpoints_does_not_displace_a_long_training_without_them():
+    run = Run(keep_last=1)
+    best = run.snapshot(save=1, change=1, checkpoint="last.pt", trained=90)
+    for save in range(2, 9):
+        _, history = run.policy()
+        run.apply(run.policy([Suspect(history, Cause.NOT_RESUMED)])[0].decisions())
+        run.snapshot(save=save, change=save, checkpoint="epoch0.pt", step=0, trained=1)
+    assert best in order.snapshots_of(run.view, STREAM)
+
+
+def test_a_run_may_delete_a_few_files_beside_its_checkpoint():
+    clean = Summary(command="hash train", checkpoint="ckpt.pt", files=2, loose=1, size=1_000, save_size=1_000)
+    assert cause_between(replace(clean, files=5, loose=4), clean) is None
+    assert cause_between(replace(clean, files=50, loose=49), clean) is Cause.SHRANK
+    assert cause_between(replace(clean, files=5, loose=4), replace(clean, command="")) is Cause.SHRANK
+
+
 def test_ordinary_training_is_no_regression():
     two = Summary(checkpoint="step-2.pt", step=2, files=4, loose=2, size=2_001, save_size=1_000)
     assert cause_between(two, replace(two, files=3, size=1_000)) is None  # rotation
