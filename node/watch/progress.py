@@ -31,9 +31,11 @@ class Progress:
     """Follows one listing. Methods run in the watch's thread, or on the event loop while that thread does not run.
 
     `known` has the highest `save` and `change` of the stream, so that no other branch has the same numbers.
+    `awaited_read` says that the agent restarted while it waited for a command to read its checkpoint.
     """
 
-    def __init__(self, listing: Listing, known: Summary) -> None:
+    def __init__(self, listing: Listing, known: Summary, awaited_read: bool = False) -> None:
+        self._is_unobserved = awaited_read
         self._listing = listing
         self._last_save, self._last_change = known.save, known.change
         self._changes = _Changes(earlier=dict(listing.index.checkpoints))
@@ -51,6 +53,11 @@ class Progress:
         self.close()
         self._reads = Reads(root, files) if files else None
 
+    @property
+    def awaits_read(self) -> bool:
+        reads = self._reads
+        return self._is_unobserved or (reads is not None and not (reads.was_read or reads.is_blind))
+
     def before_update(self) -> dict[str, object]:
         """Return what `after_update` needs to tell the agent's reads from the command's."""
         if self._reads is None:
@@ -67,9 +74,9 @@ class Progress:
 
     def regression(self) -> Cause | None:
         """Return the regression that the next snapshot has, if its record will not show it."""
-        changes, listing, reads = self._changes, self._listing, self._reads
-        if self._has_trained() and reads is not None and not (reads.was_read or reads.is_blind):
-            return Cause.NOT_RESUMED
+        changes, listing = self._changes, self._listing
+        if self._has_trained() and self.awaits_read:
+            return Cause.UNOBSERVED if self._is_unobserved else Cause.NOT_RESUMED
         if regressions.saved_lower_step(changes.earlier, listing.index.checkpoints):
             return Cause.STEP_FELL
         if (changes.replaced or listing.remounted) and self._has_edits():
@@ -114,6 +121,7 @@ class Progress:
         self._changes.replaced = self._listing.remounted = False
 
     def close(self) -> None:
+        self._is_unobserved = False
         reads, self._reads = self._reads, None
         if reads is not None:
             reads.close()

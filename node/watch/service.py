@@ -186,6 +186,7 @@ class Watches:
             registration.active, registration.user = True, user
             registration.is_attempt = leftovers.has_attempt(self._context, registration)
             registration.command = terms.command if terms else ""
+            registration.awaits_read = False
             highest = order.highest_generation(self._context.core.streams, registration.name)
             if terms is not None or registration.generation < highest:
                 registration.generation = self._next_generation(registration.name, terms.term if terms else 0)

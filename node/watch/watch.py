@@ -157,7 +157,7 @@ class Watch:
         self._events = await in_thread(partial(Notifications, self.registration.path))
         try:
             self._snapshotter = await self._load()
-            self._progress = Progress(self._snapshotter.listing, self._known)
+            self._progress = Progress(self._snapshotter.listing, self._known, self.registration.awaits_read)
             with closing(self._progress):
                 await self._loop()
         finally:
@@ -247,6 +247,9 @@ class Watch:
                 await self._remember()
             if any(request.begins for request in requests):
                 await in_thread(self._expect_read)
+            if self.registration.awaits_read != self._progress.awaits_read:
+                self.registration.awaits_read = self._progress.awaits_read
+                await self._save()
         except MissingPartsError as error:
             self._mark_lost(error.digests)
             update = Update(trouble=Reason(Code.QUEUED, str(error)), retry_seconds=0.1)

@@ -102,6 +102,26 @@ def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression
         assert ("without reading" in machine.said()) is warns
 
 
+def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the_first_save(fleet, tmp_path):
+    with Machine(tmp_path / "disk").join(token_of(fleet), "restarted") as machine:
+        (machine.outputs.parent / "plan").write_text("2 10")
+        go = machine.outputs.parent / "go"
+        wait = f"import os, time\nprint('waits', flush=True)\nwhile not os.path.exists({str(go)!r}): time.sleep(0.05)"
+        command = [sys.executable, "-c", wait + TRAINER, machine.outputs, "unseen"]
+        go.touch()
+        assert machine.run("unseen", command) == 3, machine.said()
+        best = listed(machine, "unseen")[0]["snapshot"]
+        go.unlink()
+        machine.start("unseen", command).heard("waits")
+        machine.agent.kill()
+        machine.agent.wait()
+        (machine.data / "agent.sock").unlink()
+        machine.start_agent()
+        go.touch()
+        assert machine.wait() == 3, machine.said()
+        assert next(row for row in listed(machine, "unseen") if row["snapshot"] == best)["rule"] == "protected"
+
+
 def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(fleet, machine):
     in_directory(machine, "zero")
     assert "warning" not in train(machine, "zero", 6)
