@@ -120,8 +120,9 @@ class KillMonitor:
     def _add(self, pid: int, is_child: bool) -> _Member:
         if pid not in self._members:
             self._members[pid] = _Member(-1, is_child)
-            with suppress(OSError, AttributeError):  # before Linux 5.3, or forbidden by a container
-                self._members[pid].pidfd = os.pidfd_open(pid)
+            if hasattr(os, "pidfd_open"):  # conda-forge's Python lacks it
+                with suppress(OSError):  # before Linux 5.3, or forbidden by a container
+                    self._members[pid].pidfd = os.pidfd_open(pid)
         return self._members[pid]
 
     def _survey(self) -> None:
