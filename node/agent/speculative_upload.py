@@ -27,7 +27,7 @@ from node.ingest.checkpoints.frameworks import is_temp_file
 from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPuts, is_put_key
 from node.ingest.ingestor import NUMBER
 from node.ingest.open_files import SIZE_BYTES_MIN, GrowingFile, Identity, Sighting, sightings
-from node.ingest.open_logs import Meta, stays_open
+from node.ingest.open_logs import Meta
 from protocol.effects import Report
 from protocol.fleet import MIB
 from protocol.names import InvalidNameError, folder_name, is_folder, name_of
@@ -197,7 +197,7 @@ class SpeculativeUploader:
         paths = [
             *guessed,
             *self.hashed,
-            *islice((path for path in ingestor.watcher.being_written if not stays_open(path)), PATHS_MAX),
+            *islice((path for path in ingestor.watcher.being_written if path not in ingestor.watcher.logs), PATHS_MAX),
         ]
         kinds = {path: fleet.kind_of_path(path) for path in paths if path not in ingestor.databases}
         files = {path: kind.name for path, kind in kinds.items() if kind and ingestor.watcher.watches(path, kind.name)}

@@ -14,7 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from node.ingest.found import found_at
-from node.ingest.open_logs import SOON_BYTES, stays_open
+from node.ingest.open_logs import SOON_BYTES
+from node.ingest.rechecks import CHANGED, reveal_writes
 from node.ingest.watcher import Watcher
 from protocol.errors import Code, Reason
 
@@ -25,6 +26,7 @@ POLL_SECONDS = 0.02  # the awaited state changes in four places, and a barrier i
 POLL_SECONDS_PER_FILE = 30e-6  # a poll lists all waiting files, and ingesting them takes ten times as long as this
 POLL_SECONDS_MAX = 0.5
 OLD_SECONDS = 60.0  # an open file that is idle for this long is unlikely to be closed soon
+NOT_COMPARED = Reason(Code.TIMEOUT, "there was no time to check it for writes through memory mappings")
 
 
 async def ingest_barrier(
@@ -36,7 +38,17 @@ async def ingest_barrier(
     """
     if path and await ingestor.live.sync(path, until_seconds):  # write-through: no scan and no polling
         return ingestor.databases.troubles(path)
-    return await _not_ingested(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
+    behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
+    try:
+        async with asyncio.timeout_at(until_seconds):
+            revealed = await reveal_writes(ingestor, path)
+    except TimeoutError:
+        behind = behind or {path or str(ingestor.root): NOT_COMPARED}
+    else:
+        if any(revealed.values()):
+            behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
+        behind |= {each: CHANGED for each, was_touched in revealed.items() if not was_touched}
+    return behind | ingestor.databases.troubles(path)
 
 
 async def _not_ingested(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
@@ -103,13 +115,14 @@ def _ingesting(ingestor: Ingestor, unfinished: bool = False) -> Iterator[str]:
 
 def _to_be_closed(watcher: Watcher) -> Iterator[str]:
     """Yield the files still open for writing, except logs, which are copied while open."""
-    return (path for path in watcher.being_written if not stays_open(path))
+    return (path for path in watcher.being_written if path not in watcher.logs)
 
 
 async def _copy_open(ingestor: Ingestor, asked: str, whatever_size: bool) -> None:
     """Queue a copy of each changed open log. Logs over `SOON_BYTES` are skipped unless `whatever_size` is set."""
     assert ingestor.watcher is not None, "the ingestor has started"
-    paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and stays_open(path)]
+    logs = ingestor.watcher.logs
+    paths = [path for path in ingestor.watcher.being_written if asked in ("", path) and path in logs]
     for path, status in (await _statuses(ingestor, paths)).items():
         kind = ingestor.fleet().kind_of_path(path)
         if kind is None or ingestor.is_known(path, status):

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from node.ingest.open_logs import TEXT_ENDINGS, end_of_lines
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
+from storage.blobstore.leases import OpenState, writer_of
+from storage.blobstore.mappings import hides_writes
 from storage.blobstore.safe_paths import open_below
 from storage.files import FileLayer
 from storage.segments.format import LOG
@@ -19,7 +21,8 @@ class LogSource:
     """A `pages.Source` for a log. Text ends at its last complete line.
 
     The first page and the last page that was read must stay as they were. If they do not, or if the file was modified
-    without growing, the program has rewritten it, which is a gap.
+    without growing, the program has rewritten it, which is a gap. Only a lap finds an edit between those pages, so the
+    caller sets `gap` when it needs certainty and the file `may_differ`.
     """
 
     content, page_bytes = LOG, PAGE_BYTES
@@ -32,6 +35,8 @@ class LogSource:
         self.final = False  # keep a `.log`'s partial line, such as a progress bar: the machine may be destroyed
         self.closed = False  # its program has closed it, so it is copied to its end
         self.stat = (0, 0, 0)  # the inode, size and mtime at the last poll
+        self.may_differ = False  # it has grown or had a writer since the last lap began
+        self.hides_writes = False  # see `storage.blobstore.mappings`
         self._fd = -1
         self._ends = b""
 
@@ -47,6 +52,7 @@ class LogSource:
         if self._fd < 0 or os.stat(self._root / self._path).st_ino != self.stat[0]:
             self.close()
             self._fd = open_below(FileLayer(), self._root, self._path)[0]
+            self.hides_writes = hides_writes(self._fd)
         status, before = os.fstat(self._fd), self.stat
         self.stat = (status.st_ino, status.st_size, status.st_mtime_ns)
         appended = status.st_ino == before[0] and status.st_size > before[1] and self._read_ends() == self._ends
@@ -54,6 +60,7 @@ class LogSource:
         if not self.intact and self.stat[:2] == before[:2] and self._is_growing():
             self.intact, self.stat = True, before  # a write sets the mtime before the size
         self.gap |= not self.intact
+        self.may_differ = writer_of(self._fd) is OpenState.PRESENT if self.gap else self.may_differ or appended
         start = self.size if self.intact else 0
         lines = self._path.endswith(TEXT_ENDINGS) and not (self.closed or (self.final and self._path.endswith(".log")))
         end = end_of_lines(self._fd, status.st_size, start) if lines else status.st_size

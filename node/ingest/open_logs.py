@@ -8,6 +8,7 @@ artifact. The original is left alone, because its program is still writing it. A
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -26,12 +27,14 @@ from storage.files import FileLayer
 from storage.portable.headers import ZEROS
 from storage.portable.link_targets import LinkTarget
 
-TEXT_ENDINGS = (".log", ".jsonl")
-LOG_ENDINGS = (*TEXT_ENDINGS, ".wandb")  # programs only ever append to these
+TEXT_ENDINGS = (".log", ".jsonl", ".csv", ".tsv")  # copied up to the last complete line
+LOG_ENDINGS = (".log", ".jsonl", ".wandb")  # programs only ever append to these
 BYTES_PER_SECOND = 1_000_000  # average copy rate per file; a disk sustains dozens, and only new chunks are sent
 SOON_BYTES = 64 << 20  # logs up to this size are copied at every safety check, which takes under a second
 PACED_MAX = 10_000  # beyond this, the oldest files may be copied a little early
 BLOCK_BYTES = 1 << 20
+
+_LOG_NAME = re.compile(r"\.(?:log|jsonl)$|\.log\.\d+$|^std(?:out|err)$|tfevents")
 
 Meta = tuple[tuple[str, str], ...]
 META: Meta = (OPEN_MARK,)
@@ -39,7 +42,7 @@ META: Meta = (OPEN_MARK,)
 
 def stays_open(path: str) -> bool:
     """Return whether a file is a log that stays open and is useful before it is complete."""
-    return path.endswith(TEXT_ENDINGS) or "tfevents" in path.rpartition("/")[2]
+    return _LOG_NAME.search(path.rpartition("/")[2]) is not None
 
 
 @dataclass(slots=True)

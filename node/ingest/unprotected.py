@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Literal
 
-from node.ingest.open_logs import stays_open
+from node.ingest.growth import GrowingLogs
 from node.ingest.scan import Gone, Refused, State, StatsAt
 from node.ingest.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -66,12 +66,14 @@ class Group:
 class Unprotected:
     """Tracks the files that are not replicated. The callbacks must be thread-safe."""
 
-    def __init__(self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool], stats_at: StatsAt) -> None:
+    def __init__(
+        self, root: str, is_known: IsKnown, is_kept: Callable[[str], bool], stats_at: StatsAt, logs: GrowingLogs
+    ) -> None:
         def knows(path: str, status: os.stat_result) -> bool:
             return _is_text(path) and is_known(path, status)
 
         self._root, self._is_known, self._is_kept = root, knows, is_kept
-        self._stats_at = stats_at
+        self._stats_at, self._logs = stats_at, logs
         self._blocked: dict[str, Blocked] = {}
         self.count = Count(root, knows, self._link_found)  # for the directories that scans read
         self._aside = Count(root, knows, self._link_found)  # for the directories that scans skip
@@ -199,7 +201,7 @@ class Unprotected:
     def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, Reason]:
         found = {}
         for path, blocked, (reason, size_bytes) in self._verified():
-            if reason == "open" and stays_open(path):
+            if reason == "open" and path in self._logs:
                 continue
             with suppress(FileNotFoundError, NotADirectoryError):
                 if reason in reasons and size_bytes and os.stat(os.path.join(self._root, path)).st_ctime_ns <= asked_ns:

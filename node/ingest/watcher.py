@@ -24,8 +24,8 @@ from typing import Any, ParamSpec, TypeVar
 from node.ingest.candidates import Candidate, Candidates
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.found import FolderFound, Found, WatcherFacts, found_at
+from node.ingest.growth import GrowingLogs
 from node.ingest.inotify import Change, FileEvent, Watches
-from node.ingest.open_logs import stays_open
 from node.ingest.patterns import NO_GLOBS, KindPatterns, sidecar_base
 from node.ingest.provenance import Provenance
 from node.ingest.scan import (
@@ -45,11 +45,16 @@ from node.ingest.scan import (
     next_batch,
     read_folder,
 )
+from node.ingest.sqlite.snapshot import close_between_copies
 from node.ingest.stability import FileIdentity
 from node.ingest.unprotected import Unprotected
 from protocol.errors import Code, Reason, reason_of
-from protocol.names import InvalidNameError, check_path
+from protocol.names import OWN_FOLDER, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
+from storage.blobstore.mappings import folder_hides_writes, protect_pages
+from storage.blobstore.safe_paths import open_below
+from storage.errors import StoreError
+from storage.files import FileLayer
 
 log = logging.getLogger(__name__)
 
@@ -117,14 +122,17 @@ class Watcher:
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
         self.provenance = Provenance(time.time_ns())
-        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at)
+        self.logs = GrowingLogs()
+        self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
+        self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file there was closed by a writer
+        self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
         self._watches = Watches(self._root, is_own_link)
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # so that a slow scan does not delay examinations
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
         self._log_marks: dict[str, FileIdentity] = {}
         self._reported_seconds: dict[str, float] = {}  # when each database was last reported, within the settle time
-        self._open: dict[str, None] = {}  # files that had a writer when they were last examined
+        self._open: dict[str, bool] = {}  # files that had a writer when last examined, and whether each is a log
         self._refused: set[str] = set()
         self._scans, self._scan_seconds = 0, 0.0
         self._scan_waiters: list[asyncio.Future[None]] = []
@@ -270,6 +278,7 @@ class Watcher:
             why = f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?"
             self._log_once("", Reason(Code.STORE_UNAVAILABLE, why))
             return
+        self.hides_writes = await self._in_thread(folder_hides_writes, os.path.join(self._root, OWN_FOLDER))
         if await self._read_tree("", live=False):
             self._refused.discard("")
             self.provenance.end_scan()
@@ -395,14 +404,31 @@ class Watcher:
 
     async def _examine(self) -> None:
         batch = await self._candidates.due()
-        states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.matcher)
+        states = await self._in_thread(self._examine_all, batch)
         examined = list(zip(batch, states, strict=True))
         with self._looked_up({each.path: state.status for each, state in examined if isinstance(state, State)}):
             for candidate, state in examined:
                 self._call_safely(self._decide, candidate, state)
 
+    def _examine_all(self, batch: list[Candidate]) -> list[State | Gone | Refused | InCheckpoint]:
+        """Runs in a thread."""
+        states = examine_all(self._root, [candidate.path for candidate in batch], self.matcher)
+        for candidate, state in zip(batch, states, strict=True):
+            if not isinstance(state, State) or state.writer is OpenState.NONE or state.database:
+                self.logs.forget(candidate.path)
+                continue
+            with suppress(StoreError, OSError):  # the next examination reports it
+                fd, status = open_below(FileLayer(), Path(self._root), candidate.path)
+                try:
+                    self.logs.observe(fd, candidate.path, status)
+                    if state.writer is OpenState.UNKNOWN and candidate.identity == FileIdentity.of(status):
+                        protect_pages(fd)  # it is about to count as closed
+                finally:
+                    close_between_copies(fd, status)
+        return states
+
     def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
-        self._open.pop(candidate.path, None)
+        was_copied_open = self._open.pop(candidate.path, False)
         if isinstance(state, InCheckpoint):
             self.provenance.known(candidate.path)
             self.unprotected.known(candidate.path)
@@ -425,7 +451,7 @@ class Watcher:
             case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
                 self.provenance.blocked(candidate.path)  # not yet a database; its first write is seen
             case State(status, OpenState.NONE):
-                self._report(candidate, status)
+                self._report(candidate, status, was_copied_open)
             case State(_, writer) if candidate.created:  # its writer may still be active, so wait for the close event
                 if writer is OpenState.PRESENT:  # a new hard link to an open file gets no close event
                     self._candidates.again(candidate)
@@ -437,14 +463,14 @@ class Watcher:
 
     def _note_open(self, path: str) -> None:
         if len(self._open) < OPEN_MAX:
-            self._open[path] = None
+            self._open[path] = path in self.logs
             self._on_open()
 
     def _block_on_writer(self, candidate: Candidate, status: os.stat_result) -> None:
         """Record that a file has a writer, and report it anyway if it is a log."""
         self._note_open(candidate.path)
         self.provenance.blocked(candidate.path)
-        if stays_open(candidate.path) and not self._is_known(candidate.path, status):
+        if candidate.path in self.logs and not self._is_known(candidate.path, status):
             found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
             self._call_safely(self._on_found, found)
 
@@ -493,9 +519,12 @@ class Watcher:
         if mark is not None and len(self._log_marks) < LOG_MARKS_MAX:
             self._log_marks[path] = mark
 
-    def _report(self, candidate: Candidate, status: os.stat_result) -> None:
-        if self._knows(candidate.path, status):
+    def _report(self, candidate: Candidate, status: os.stat_result, was_copied_open: bool = False) -> None:
+        """Report a closed file. The stat of a log that was copied while open does not prove that it is unchanged."""
+        if not was_copied_open and self._knows(candidate.path, status):
             self.provenance.known(candidate.path)
+            if self.hides_writes and candidate.live:
+                self._call_safely(self.on_hidden_write, candidate.path)
         else:
             self._watches.watch_next_save(candidate.path, status.st_size)
             live = candidate.live and not self.provenance.is_old(candidate.path, status)

@@ -11,9 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.dbsearch.copies import Opener
+from node.ingest.checkpoints.names import is_log
 from node.ingest.found import Found
 from node.ingest.live import LiveStreams
-from node.ingest.open_logs import stays_open
 from node.ingest.sqlite import locks
 from node.live import marks
 from node.live.queries import open_snapshot
@@ -71,7 +71,7 @@ class LiveFiles(LiveStreams):
     # --- starting and ending ---
 
     def offer(self, found: Found) -> bool:
-        if not (found.snapshot or stays_open(found.path)):
+        if not (found.snapshot or found.is_open or is_log(found.path) or self._follows_log(found.path)):
             return False
         follower, kind = self._followers.get(found.path), self._context.fleet.kind(found.kind)
         # A delivery to a target is of a whole version.
@@ -94,6 +94,9 @@ class LiveFiles(LiveStreams):
         if follower is not None:
             follower.notice()
         return follower is not None
+
+    def _follows_log(self, path: str) -> bool:
+        return path in self._followers and self._followers[path].is_log
 
     def _is_current(self, name: str) -> bool:
         """Whether this node has a stream of this name that no whole version has replaced."""
@@ -181,6 +184,7 @@ class LiveFiles(LiveStreams):
 
     def ask(self, path: str) -> None:
         for follower in self._at(path):
+            follower.wants_comparison = True
             follower.ask()
 
     def unanswered(self, asked_seconds: float, path: str) -> list[str]:

@@ -82,6 +82,7 @@ class Follower:
         self.is_large = True  # until the first snapshot tells
         self.whole_wanted_after: RecordKey | None = None  # the whole version that only another one can succeed
         self.final = self.closed = False  # for a log: see `LogSource`
+        self.wants_comparison = False  # for a log: a safety check needs all of it to be compared with the stream
         self.saved_stat = (0, 0, 0)  # for a log: the state of the file that the newest snapshot has in full
         self.trouble = NO_REASON
         self.lag = Lag(self._now())
@@ -197,6 +198,7 @@ class Follower:
         source = tracker.source
         if isinstance(source, LogSource):
             source.final, source.closed = self.final, self.closed
+            self._compare_if_due(source, began)
         frames = source.wal.total_frames if isinstance(source, DatabaseSource) else 0
         if not await self._in(self._shared.quick, tracker.look):
             self._caught_up(tracker, began, None)
@@ -213,6 +215,14 @@ class Follower:
             self._poll_seconds = min(BATCH_SECONDS, max(POLL_SECONDS_MIN, self._poll_seconds * min(2.0, share)))
         else:
             self._poll_seconds = self._batch_seconds()
+
+    def _compare_if_due(self, source: LogSource, now: float) -> None:
+        """Look for edits in the middle of a log, for a safety check or once it has stayed closed for a while."""
+        if self.wants_comparison:
+            self.wants_comparison = False
+            source.gap |= source.may_differ or source.hides_writes
+        elif self.closed and now - self.changed_at > LOG_BATCH_SECONDS:
+            source.gap |= source.may_differ
 
     def _classify(self, size: int) -> None:
         """Decide whether the stream replaces whole versions. It then does so for good, even if the file shrinks."""

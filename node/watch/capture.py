@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import sqlite3
 import stat
 import time
-from collections.abc import Callable, Collection
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -18,27 +17,27 @@ from blake3 import blake3
 from node.ingest.checkpoints.containers import State, state_of
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.ingest.checkpoints.names import ROW_ENDINGS, SAVE_ENDINGS, is_log, may_be_save
-from node.ingest.sqlite.openers import opened_here
-from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError, snapshot_database
-from node.ingest.stability import is_database
+from node.ingest.growth import GrowingLogs
+from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError
 from node.watch import content
 from node.watch.access import FILE_FLAGS, Access
 from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.content import Content
+from node.watch.databases import Database, Databases
 from node.watch.parts import Parts
+from node.watch.rechecks import OUTDATED
 from node.watch.scan import stamp_of
 from protocol.errors import Code, Reason, reason_of
 from protocol.steps import step_of
 from storage.blobstore.leases import OpenState, writer_of
+from storage.blobstore.mappings import hides_writes, protect_pages
 from storage.errors import FileChangingError, NoSpaceError
-from storage.mounts import network_file_system
-from storage.portable.sqlite_files import DatabaseFiles, remove_database
 from storage.snapshots.entries import HOLE, Entry, path_problem
 from storage.snapshots.listing import Listing
 from storage.snapshots.packs import PACKED_BYTES_MAX
 
 SECOND_NS = 10**9
-RECENT_NS = 60 * SECOND_NS  # an older small file is not checked for writers
+RECENT_NS = 60 * SECOND_NS  # a file that is older has no writer that the kernel cannot report
 OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unless it is a checkpoint
 BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file or live database is reread
 LIVE_SECONDS = 600.0  # such a file is polled until it has not changed for this long
@@ -67,6 +66,7 @@ class Taken(NamedTuple):
     is_doubtful: bool = False  # it was closed recently, and nothing shows that its writer was not killed
     is_moved: bool = False  # the listed content, in other parts
     copy_of: str = ""  # the unfinished file that this entry has, beside the entry with that file's last whole version
+    had_writer: bool = False  # it was read while it, or its database, was open for writing
 
 
 class _Content(NamedTuple):
@@ -96,23 +96,21 @@ class Capture:
     def __init__(self, access: Access, listing: Listing, parts: Parts, restored_ns: int) -> None:
         self._access, self._listing, self._parts, self._restored_ns = access, listing, parts, restored_ns
         self.settings = Settings(0, 0, 0)
+        self.databases = Databases(access, listing, parts)
         self.live: dict[str, float] = {}  # open files and live databases, and when each may be copied again
         self.lost: Collection[int] = ()  # parts that no new entry may use
         self.linked: dict[str, os.stat_result] = {}  # large files with hard links; the caller removes written ones
         self._open_since: dict[str, float] = {}
         self._inodes: dict[str, int] = {}
+        self._logs = GrowingLogs()
 
     def take(self, folder_fd: int, path: str, database_stamp: int = 0, *, checked: bool = False) -> Taken:
         """Read a file or symlink. `checked` skips the tests that its checkpoint directory has passed.
 
         Raises Deferred, OSError for this file, and StoreError or StreamError for the agent's storage.
         """
-        try:
+        with _deferring():
             return self._take(folder_fd, path, database_stamp, checked)
-        except FileChangingError:
-            raise Deferred(CHANGING, 0.2) from None
-        except NoSpaceError as error:  # smaller files may still fit
-            raise Deferred(reason_of(error), 5.0) from None
 
     def _take(self, folder_fd: int, path: str, database_stamp: int, checked: bool) -> Taken:
         name = path.rpartition("/")[2]
@@ -130,27 +128,33 @@ class Capture:
             if not stat.S_ISREG(status.st_mode):
                 raise FileChangingError("it was replaced")
             self._access.check(fd, status)
-            if not database_stamp:
-                return self._take_file(fd, path, status, checked)
+            if self.databases.is_live(fd, database := Database(folder_fd, path, status, database_stamp)):
+                return self._take_commit(database, is_paced=bool(database_stamp) or not checked)
+            return self._take_file(fd, path, status, checked)
         finally:
-            os.close(fd)  # before a database is copied, because it would release SQLite's locks
-        return Taken(self._take_database(folder_fd, path, status, database_stamp))
+            os.close(fd)
+
+    def _take_commit(self, database: Database, is_paced: bool) -> Taken:
+        path, settings = database.path, self.settings
+        if is_paced:
+            self._pace(path, database.status.st_size, self.databases.trouble(path) or PACED)
+        try:
+            return Taken(self.databases.take(database, self._reusable(path), settings.urgent, settings.stop))
+        except SnapshotError:
+            raise Deferred(self.databases.trouble(path), settings.live_seconds) from None
 
     def _take_file(self, fd: int, path: str, status: os.stat_result, checked: bool) -> Taken:
         old, index, size = self._reusable(path), self._listing.index, status.st_size
-        if (
-            old is not None
-            and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
-            and (status.st_ctime_ns <= self._restored_ns or self._was_unlinked(old, status))
-        ):
+        if old is not None and self._is_unchanged(fd, old, status):
             entry = old._replace(stamp=stamp_of(status), mode=stat.S_IMODE(status.st_mode))
             return Taken(entry, path in index.incomplete, is_save=path in index.checkpoints)
-        age_ns, log = time.time_ns() - status.st_ctime_ns, is_log(path)
+        age_ns = time.time_ns() - status.st_ctime_ns
         was_written = age_ns < RECENT_NS or path in self.live or path in self._open_since
-        writer = writer_of(fd) if was_written or size > PACKED_BYTES_MAX or log else OpenState.NONE
+        writer = writer_of(fd)
+        log = self._is_log(fd, path, status, writer)
         is_open = writer is OpenState.PRESENT or (log and writer is OpenState.UNKNOWN and age_ns < RECENT_NS)
         if is_open:
-            self._admit_open(fd, path, size, log)
+            self._admit_open(path, size, log)
         elif log and old is not None and size > PACKED_BYTES_MAX:  # its program may reopen it for every line
             self._pace(path, size)
         elif not checked:
@@ -158,48 +162,91 @@ class Capture:
             if writer is OpenState.UNKNOWN and 0 <= age_ns < self.settings.settle_seconds * SECOND_NS:
                 raise Deferred(CHANGING, self.settings.settle_seconds - age_ns / SECOND_NS)
         if log:
-            return Taken(self._store(fd, path, path, status, writer, is_open))
+            return Taken(self._store(fd, path, path, status, writer, log), had_writer=writer is OpenState.PRESENT)
         found = _Content() if checked or is_open else self._check_format(fd, path, status)
-        if (found.is_abandoned or is_open) and self._would_displace(fd, old, size, is_open):
-            copy = path + NEVER_FINISHED
-            if path_problem(copy):
-                raise Deferred(OPEN if is_open else CUT_OFF, 10.0)
-            return Taken(self._store(fd, path, copy, status, writer, is_open), is_open=is_open, copy_of=path)
-        entry = self._store(fd, path, path, status, writer, is_open)
+        if (found.is_abandoned or is_open) and self._would_displace(old):
+            entry = self._store(fd, path, _name_of_copy(path, OPEN if is_open else CUT_OFF), status, writer)
+            return Taken(entry, is_open=is_open, copy_of=path, had_writer=is_open)
+        entry = self._store(fd, path, path, status, writer)
         is_save = found.is_save and not found.is_abandoned
-        return Taken(entry, found.is_abandoned, is_open, is_save, was_written and not (is_open or found.is_proven))
+        is_doubtful = was_written and not (is_open or found.is_proven)
+        return Taken(entry, found.is_abandoned, is_open, is_save, is_doubtful, had_writer=is_open)
 
-    def _store(self, fd: int, path: str, name: str, status: os.stat_result, writer: OpenState, is_open: bool) -> Entry:
+    def _is_unchanged(self, fd: int, old: Entry, status: os.stat_result) -> bool:
+        """Whether a restore or the agent's own hard link explains a file's new stamp."""
+        if (old.size, old.mtime_ns) != (status.st_size, status.st_mtime_ns) or old.stamp == OUTDATED:
+            return False
+        if old.path in self._listing.index.open_files or hides_writes(fd):
+            return False
+        return status.st_ctime_ns <= self._restored_ns or self._was_unlinked(old, status)
+
+    def _is_log(self, fd: int, path: str, status: os.stat_result, writer: OpenState) -> bool:
+        """Whether a file is a log. Without a log's name, it may add to a closed version but not replace it."""
+        if writer is OpenState.NONE or is_log(path):
+            self._logs.forget(path)
+            return is_log(path)
+        self._logs.observe(fd, path, status)
+        if path not in self._logs:
+            return False
+        old = self._listing.get(path)
+        if old is None or not self._would_displace(old):
+            return True
+        return status.st_size >= old.size and content.has_content(fd, old)
+
+    def admit_set(self, lock: str, size: int) -> None:
+        """Raise Deferred unless the files of an open database are due to be copied as they are."""
+        now = time.monotonic()
+        if now - self._open_since.setdefault(lock, now) < OPEN_SECONDS:
+            raise Deferred(OPEN, 1.0)
+        self._pace(lock, size, OPEN)
+
+    def copy_as_it_is(self, folder_fd: int, path: str, is_beside: bool) -> Taken:
+        """Read a file of an open database, under its own name or beside that. Raises the same errors as `take`."""
+        name = _name_of_copy(path, OPEN) if is_beside else path
+        fd = os.open(path.rpartition("/")[2], FILE_FLAGS, dir_fd=folder_fd)
+        try:
+            status = os.fstat(fd)
+            if not stat.S_ISREG(status.st_mode):
+                raise Deferred(CHANGING, 1.0)
+            self._access.check(fd, status)
+            writer = writer_of(fd)
+            with _deferring():
+                entry = self._store(fd, path, name, status, writer)
+        finally:
+            os.close(fd)
+        return Taken(entry, copy_of=path if is_beside else "", had_writer=is_beside or writer is OpenState.PRESENT)
+
+    def _store(
+        self, fd: int, path: str, name: str, status: os.stat_result, writer: OpenState, log: bool = False
+    ) -> Entry:
         """Store the content of the file `path`, and return it as the entry `name`."""
-        old, size, log = self._reusable(name), status.st_size, is_log(path)
-        if old is not None and name != path and old.stamp == stamp_of(status):
+        old, size, is_open = self._reusable(name), status.st_size, writer is OpenState.PRESENT
+        if old is not None and name != path and old.stamp == stamp_of(status) and not hides_writes(fd):
             return old
         is_alike = old is not None and (old.size, old.mtime_ns) == (size, status.st_mtime_ns)
         age_ns = time.time_ns() - status.st_ctime_ns
-        if not is_open and 0 <= age_ns < TICK_NS:
-            time.sleep((TICK_NS - age_ns) / SECOND_NS)  # a write in the same clock tick would not change the stamp
+        if not is_open:
+            _make_writes_visible(fd, writer, age_ns)
         # A partial last line would corrupt the row that a resumed run appends.
-        end = _end_of_rows(fd, size) if writer is OpenState.PRESENT and path.endswith(ROW_ENDINGS) else size
-        text, extents = self._read(fd, path, status, end, old, is_alike)
+        end = _end_of_rows(fd, size) if is_open and path.endswith(ROW_ENDINGS) else size
+        text, extents = self._read(fd, path, status, end, old, is_alike, is_open)
         after = os.fstat(fd)
         has_grown = log and after.st_size > size
-        if not has_grown and (after.st_size, after.st_mtime_ns) != (size, status.st_mtime_ns):
+        may_be_torn = is_open and not log  # a busy file would otherwise never be copied
+        if not (has_grown or may_be_torn) and (after.st_size, after.st_mtime_ns) != (size, status.st_mtime_ns):
             raise FileChangingError("it changed while it was read")
         is_coarse = not status.st_mtime_ns % SECOND_NS and not status.st_ctime_ns % SECOND_NS and age_ns < 2 * SECOND_NS
-        stamp = 0 if end < size or (is_open and not log) or is_coarse else stamp_of(status)
+        stamp = 0 if end < size or may_be_torn or is_coarse else stamp_of(status)
         if stamp and size > PACKED_BYTES_MAX and not has_grown and after.st_nlink > status.st_nlink:
             stamp, self.linked[path] = stamp_of(after), after
         return Entry(name, stamp, "f", stat.S_IMODE(status.st_mode), status.st_mtime_ns, text, extents)
 
-    def _is_finished(self, old: Entry | None) -> bool:
-        """Whether an entry has content that its program closed. The copy of an open file has no stamp."""
-        return old is not None and bool(old.stamp and old.size) and old.path not in self._listing.index.incomplete
-
-    def _would_displace(self, fd: int, old: Entry | None, size: int, is_open: bool) -> bool:
-        """Whether an unfinished file would take the place of a finished version, rather than add to it."""
-        if old is None or not self._is_finished(old) or is_database(fd):
+    def _would_displace(self, old: Entry | None) -> bool:
+        """Whether a new entry would displace content that its program closed. An open file's copy has no stamp."""
+        index = self._listing.index
+        if old is None or old.path in index.incomplete or old.path in index.open_files:
             return False
-        return not (is_open and size >= old.size and content.has_content(fd, old))
+        return bool(old.stamp and old.size)
 
     def _was_unlinked(self, old: Entry, status: os.stat_result) -> bool:
         """Whether the agent's deletion of its hard link explains a new ctime, so that the file need not be reread."""
@@ -212,14 +259,14 @@ class Capture:
         old = self._listing.get(path)
         return None if old is None or old.type != "f" or any(each[0] in self.lost for each in old.extents) else old
 
-    def _admit_open(self, fd: int, path: str, size: int, log: bool) -> None:
+    def _admit_open(self, path: str, size: int, log: bool) -> None:
         """Raise Deferred unless a file that is open for writing is due to be copied as it is."""
         now = time.monotonic()
-        if not log and not is_database(fd):  # a database without a journal is between two transactions
+        if not log:
             waited = now - self._open_since.setdefault(path, now)
             if waited < OPEN_SECONDS or path.endswith(SAVE_ENDINGS) or path in self._listing.index.checkpoints:
                 raise Deferred(OPEN, 1.0)
-        self._pace(path, size, PACED if log or is_database(fd) else OPEN)
+        self._pace(path, size, PACED if log else OPEN)
 
     def _pace(self, path: str, size: int, why: Reason = PACED) -> None:
         now = time.monotonic()
@@ -231,7 +278,10 @@ class Capture:
         """Stop tracking the files that are no longer written."""
         oldest = time.monotonic() - LIVE_SECONDS
         self.live = {path: due for path, due in self.live.items() if due > oldest}
-        self._open_since = {path: since for path, since in self._open_since.items() if path in pending}
+        self.databases.keep_only(self.live)
+        for path in list(self._open_since):
+            if path not in pending and path.rpartition("/")[0] not in pending:  # an update may queue a whole directory
+                del self._open_since[path]
         if len(self._inodes) > INODES_MAX:
             self._inodes.clear()
             self.linked.clear()
@@ -242,7 +292,7 @@ class Capture:
         Raises Deferred if it is cut off, and either may yet be finished or would replace a whole save.
         """
         was_save, old = path in self._listing.index.checkpoints, self._listing.get(path)
-        is_named, replaces = may_be_save(path), self._is_finished(old)
+        is_named, replaces = may_be_save(path), self._would_displace(old)
         if not (is_named or replaces or path.endswith(".bin")):
             return _Content()
         state = State.EMPTY if was_save and not status.st_size else state_of(fd, status.st_size, path)
@@ -254,7 +304,16 @@ class Capture:
             raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"is incomplete: it {state.damage}"), 2.0)
         return _Content(is_save, is_abandoned=True)
 
-    def _read(self, fd: int, path: str, status: os.stat_result, end: int, old: Entry | None, alike: bool) -> Content:
+    def _read(
+        self,
+        fd: int,
+        path: str,
+        status: os.stat_result,
+        end: int,
+        old: Entry | None,
+        alike: bool,
+        is_open: bool = False,
+    ) -> Content:
         if old is not None and old.extents:
             if (alike or end == old.size <= PACKED_BYTES_MAX) and end == old.size and content.has_content(fd, old):
                 return old.text, old.extents
@@ -269,7 +328,7 @@ class Capture:
                 return blake3(piece).hexdigest(), (self._parts.pack(path, status.st_mode, piece),)
         ranges = content.data_ranges(fd, status) if end == status.st_size else [(0, end)] * bool(end)
         may_grow = path in self.live or (is_log(path) and time.time_ns() - status.st_mtime_ns < RECENT_NS)
-        if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow:
+        if end <= PACKED_BYTES_MAX or ranges != [(0, status.st_size)] or may_grow or is_open:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         # A hard link does not protect a file from a program that rewrites it in place.
         # Most libraries rewrite a save in place, whereas safetensors replaces the file.
@@ -305,66 +364,32 @@ class Capture:
                 return old._replace(extents=found[1])
         return None
 
-    def _take_database(self, folder_fd: int, path: str, status: os.stat_result, stamp: int) -> Entry:
-        """Store a consistent copy of a SQLite database that has a WAL or a journal."""
-        mode, began_ns = stat.S_IMODE(status.st_mode), time.time_ns()
-        if not status.st_size:  # its first transaction is not committed yet
-            return Entry(path, stamp, "f", mode, status.st_mtime_ns, blake3().hexdigest())
-        self._pace(path, status.st_size)
-        files = DatabaseFiles(path.rpartition("/")[2], folder_fd, FILE_FLAGS)
-        mtime_ns = max((each.st_mtime_ns for each in files.stat().values()), default=began_ns)
-        copy = self._parts.blobstore.temp_file(2 * status.st_size)
-        try:
-            self._copy_database(files, Path(self._access.root, path), status, copy)
-            with open(copy, "rb") as file:
-                old, copied = self._reusable(path), os.fstat(file.fileno())
-                if (
-                    old is not None
-                    and old.extents
-                    and old.size == copied.st_size
-                    and content.has_content(file.fileno(), old)
-                ):
-                    text, extents = old.text, old.extents
-                elif copied.st_size > PACKED_BYTES_MAX:
-                    number, text = self._parts.file(file.fileno(), copy, copied, 0)
-                    extents = ((number, 0, copied.st_size),)
-                else:
-                    whole = [(0, copied.st_size)]
-                    text, extents = content.store(self._parts, file.fileno(), path, mode, whole, copied.st_size)
-        except SnapshotError as error:
-            raise Deferred(reason_of(error), self.settings.live_seconds) from None
-        finally:
-            remove_database(copy)
-        return Entry(path, stamp if abs(began_ns - mtime_ns) > TICK_NS else 0, "f", mode, mtime_ns, text, extents)
 
-    def _copy_database(self, files: DatabaseFiles, source: Path, status: os.stat_result, copy: Path) -> None:
-        """Use SQLite on the source only if that is safe; otherwise on a copy of its files.
-
-        SQLite opens paths, which another user could redirect, and must not open a database that another host uses.
-        """
-        stop, is_shared = self.settings.stop, network_file_system(source) is not None
-        if not self._access.user and (not is_shared or opened_here(source)):
-            with suppress(SnapshotError):  # such as the hot journal of a killed writer, which the copy can roll back
-                if snapshot_database(source, copy, stop=stop).source.database.inode == status.st_ino:
-                    return
-            remove_database(copy)
-        scratch = self._parts.blobstore.temp_file(status.st_size)
-        try:
-            before = files.stat()
-            if stop() or {each.st_uid for each in before.values()} - {status.st_uid, self._access.user}:
-                raise Deferred(Reason(Code.PERMISSION_DENIED, "has a WAL or journal of another user"), 5.0)
-            if before[""].st_ino != status.st_ino or not files.copy(scratch, before, wal_may_grow=True):
-                raise Deferred(CHANGING, 0.2)
-            _recover(scratch)
-            snapshot_database(scratch, copy, stop=stop)
-        finally:
-            remove_database(scratch)
+@contextmanager
+def _deferring() -> Iterator[None]:
+    try:
+        yield
+    except FileChangingError:
+        raise Deferred(CHANGING, 0.2) from None
+    except NoSpaceError as error:  # smaller files may still fit
+        raise Deferred(reason_of(error), 5.0) from None
 
 
-def _recover(database: Path) -> None:
-    """Let SQLite roll back a private copy's journal. `snapshot_database` reports it if the copy is damaged."""
-    with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as connection:
-        connection.execute("PRAGMA schema_version").fetchall()
+def _name_of_copy(path: str, why: Reason) -> str:
+    """Return the entry for an unfinished file beside its finished version. Raises Deferred if it is too long."""
+    if path_problem(path + NEVER_FINISHED):
+        raise Deferred(why, 10.0)
+    return path + NEVER_FINISHED
+
+
+def _make_writes_visible(fd: int, writer: OpenState, age_ns: int) -> None:
+    """Ensure that a later write changes the stamp of a file without a known writer. Raises FileChangingError."""
+    if 0 <= age_ns < TICK_NS:
+        time.sleep((TICK_NS - age_ns) / SECOND_NS)  # a write in the same clock tick would not change the stamp
+    if writer is OpenState.UNKNOWN and age_ns < RECENT_NS:  # the kernel has written back older pages
+        protect_pages(fd)
+    elif 0 <= age_ns < SECOND_NS and writer_of(fd) is OpenState.PRESENT:
+        raise FileChangingError("it was opened again")
 
 
 def _has_holes(entry: Entry) -> bool:

@@ -18,10 +18,13 @@ from pathlib import Path
 from node.ingest.checkpoints.frameworks import Framework
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.ingest.checkpoints.names import is_log, may_be_save
+from node.watch import file_sets
 from node.watch.access import Access
 from node.watch.capture import CHANGING, OPEN, SECOND_NS, Capture, Deferred, Settings, Taken
 from node.watch.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, framework_at, inspect, mark_of
+from node.watch.file_sets import FileSet
 from node.watch.parts import Parts
+from node.watch.rechecks import Rechecks
 from node.watch.scan import Changes, FolderChanges, Hints, Scanner, unreadable
 from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
@@ -97,6 +100,7 @@ class Snapshotter:
         self.listing, self.parts, self._access = listing, parts, access
         self.scanner = Scanner(access, listing, own, entering)
         self.capture = Capture(access, listing, parts, restored_ns)
+        self.rechecks = Rechecks(access, listing)
         self.identity: tuple[int, ...] = ()  # the device and inode of the directory that the listing describes
         self.had_files = False  # an earlier snapshot had some, even if its listing could not be loaded
         self.lost: set[int] = set()  # parts whose content must be stored again; the caller adds to it
@@ -151,6 +155,7 @@ class Snapshotter:
             recent[0] = newest
         index.checkpoints = {path: listed[path] for path in recent}
         index.incomplete = set(filter(self._is_listed, index.incomplete))
+        index.open_files = set(filter(self._is_listed, index.open_files))
         self._update.trouble = self._update.trouble or self._trouble(status)  # a restore may have begun meanwhile
         if not self._update.trouble:
             self.identity, self.had_files = (status.st_dev, status.st_ino), False
@@ -171,8 +176,10 @@ class Snapshotter:
         return not path or self.listing.get(path) is not None
 
     def _run(self, hints: Hints, only_for_checkpoints: bool) -> None:
-        update, began = self._update, time.monotonic()
-        changes = self.scanner.scan(hints)
+        update, settings = self._update, self.capture.settings
+        outdated = self.rechecks.run(hints.get("", False), settings.urgent, settings.stop)
+        began = time.monotonic()
+        changes = self.scanner.scan({**dict.fromkeys(outdated, False), **hints})
         self._unclosed = UnclosedFiles.read(self._access.root)
         self._hide_copies(changes)
         update.scan_seconds = time.monotonic() - began
@@ -200,7 +207,7 @@ class Snapshotter:
         for path in list(self._copied):
             folder, _, name = path.rpartition("/")
             found, copy = changes.folders.get(folder), name + NEVER_FINISHED
-            if not self._is_listed(path) or (found is not None and name not in found.changed):
+            if not self._is_listed(path + NEVER_FINISHED) or (found is not None and name not in found.changed):
                 self._copied.discard(path)
             elif found is not None:
                 found.removed = [each for each in found.removed if each != copy]
@@ -235,11 +242,16 @@ class Snapshotter:
         for unit in sorted(units, key=self._mtime_ns, reverse=True):
             self._attempt(unit, partial(self._take_checkpoint, unit, units[unit]))
         unready = {unit.rpartition("/")[0] for unit in units if unit in self._update.pending}
+        removed: list[str] = []
         for folder, found in plain.items():
-            if found.changed:
-                self._attempt(folder, partial(self._take_files, folder, found, folder in unready))
+            databases, others = file_sets.split(found, self.listing.folders.get(folder, ()))
+            if others.changed:
+                self._attempt(folder, partial(self._take_files, folder, others, folder in unready))
+            for files in databases:
+                self._attempt(joined(folder, files.lock), partial(self._take_set, folder, files))
+            removed += [joined(folder, name) for name in others.removed]
         self._flush()
-        self._remove([joined(folder, name) for folder, found in plain.items() for name in found.removed])
+        self._remove(removed)
         self._rewrite_parts()
 
     def _mtime_ns(self, path: str) -> int:
@@ -280,6 +292,52 @@ class Snapshotter:
         if taken.incomplete or taken.is_save:
             batch.checkpoint, batch.saved_ns = path, 0 if taken.incomplete else taken.entry.mtime_ns or 1
         self._stage(batch)
+
+    def _take_set(self, folder: str, files: FileSet) -> None:
+        """Read the files of one database together. While it is open, its last closed state stays in the listing."""
+        self._check_time()
+        if folder not in self.listing.folders:
+            raise Deferred(CHANGING, 0.05)
+        with self._access.folder(folder) as fd:
+            before = files.state(fd)
+            if any(joined(folder, name) in self._unclosed.mtimes_ns for name in before):
+                raise Deferred(UNCLOSED, 10.0)
+            changes = self.scanner.scan({folder: False})
+            if folder in changes.unreadable:
+                raise Deferred(changes.unreadable[folder], 10.0)
+            self._hide_copies(changes)
+            found = changes.folders.get(folder, FolderChanges())
+            changed = [joined(folder, name) for name in files.among(found.changed)]
+            batch = _Batch(removed=[joined(folder, name) for name in files.among(found.removed)])
+            if files.is_open(fd):
+                lock = joined(folder, files.lock)
+                self.capture.admit_set(lock, sum(before[name][0] for name in found.changed if name in before))
+                self._update.defer(lock, OPEN, self.capture.settings.live_seconds)
+                is_beside = self._has_closed_state(folder, files)
+                if is_beside:
+                    batch.removed = [path for path in batch.removed if path.endswith(NEVER_FINISHED)]
+                read = partial(self.capture.copy_as_it_is, fd, is_beside=is_beside)
+                batch.taken = self._read_each(changed, read)
+            else:
+                batch.taken = self._read_each(changed, partial(self.capture.take, fd, checked=True))
+                if files.is_open(fd) or files.state(fd) != before:
+                    raise Deferred(CHANGING, 0.2)
+        self._stage(batch)
+
+    def _read_each(self, paths: list[str], read: Callable[[str], Taken]) -> list[Taken]:
+        taken = []
+        for path in paths:
+            if self.capture.settings.stop():
+                raise _OutOfTime
+            taken.append(read(path))
+            if self.parts.is_full:
+                self._flush()
+        return taken
+
+    def _has_closed_state(self, folder: str, files: FileSet) -> bool:
+        listed = self.listing.folders[folder]
+        paths = [joined(folder, name) for name in files.among(listed) if not name.endswith(NEVER_FINISHED)]
+        return files.lock in listed and self.listing.index.open_files.isdisjoint(paths)
 
     def _take_checkpoint(self, unit: str, framework: Framework) -> None:
         if self.is_shared(unit, self.capture.settings):
@@ -408,6 +466,9 @@ class Snapshotter:
     def _put(self, taken: Taken, is_checkpoint: bool) -> None:
         listing, entry = self.listing, taken.entry
         listing.put(entry)
+        if not taken.is_moved and taken.had_writer != (entry.path in listing.index.open_files):
+            listing.index.open_files ^= {entry.path}
+            listing.changed = True
         if taken.is_open:
             self._update.defer(taken.copy_of or entry.path, OPEN, self.capture.settings.live_seconds)
         if entry.type == "l" and len(self.links_out) < LINKS_MAX and self._leads_out(entry.path):

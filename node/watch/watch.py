@@ -98,7 +98,7 @@ class Watch:
         self._hints = {"": True}
         self._requests: list[_Request] = []
         self._wake, self._ended = asyncio.Event(), asyncio.Event()
-        self._stopping = self._has_events = False
+        self._stopping = self._has_events = self._is_flooded = False
         self._retry_at = self._full_at = self._rested_at = 0.0
         self._prune_at, self._committed_at, self._allowed_at = math.inf, 0.0, 0.0
         self._reported = NO_REASON
@@ -210,11 +210,13 @@ class Watch:
         """Turn the queued events into hints, and return whether there were any. Runs in a thread."""
         for batch in range(EVENT_BATCHES_MAX):
             events = list(self._events.wait(0))
+            self._is_flooded = bool(events)
             if not events:
                 return batch > 0
             linked = self._snapshotter.capture.linked
             for path, is_folder in events:
                 linked.pop(path, None)
+                self._snapshotter.rechecks.note_event(path)
                 if not path:  # events were lost
                     linked.clear()
                 self._hints.setdefault(path.rpartition("/")[0], False)
@@ -223,6 +225,12 @@ class Watch:
             if len(self._hints) > HINTS_MAX:
                 self._hints = {"": True}
         return True
+
+    def _read_all_events(self) -> None:
+        """Read the queued events, and report them as lost if there are too many. Runs in a thread."""
+        self._read_events()
+        if self._is_flooded:
+            self._snapshotter.rechecks.note_event("")
 
     async def _update(self) -> None:
         requests, self._requests = self._requests, []
@@ -266,6 +274,9 @@ class Watch:
     def _scan(self, is_full: bool, settings: Settings, lazy: bool) -> Update:
         """Update the listing. Runs in a thread."""
         self._read_events()
+        self._snapshotter.rechecks.has_events = not self._events.gap
+        if self._events.gap:  # nothing would reveal a write that coincides with the removal of the agent's link
+            self._snapshotter.capture.linked.clear()
         hints, self._hints = self._hints, {}
         for folder, deep in self._snapshotter.rescans().items():
             hints[folder] = deep or hints.get(folder, False)
@@ -339,6 +350,7 @@ class Watch:
         own = await in_thread(lambda: {os.path.relpath(top, registration.path) for top in tops})
         parts = Parts(context.blobstore, listing, self._add)
         snapshotter = Snapshotter(self._access, listing, parts, own, self._events.watch, registration.restored_ns)
+        snapshotter.rechecks.read_events = self._read_all_events
         snapshotter.identity = tuple(registration.identity)
         snapshotter.had_files = head is not None and Summary.of(head).files > 0
         if registration.job is not None:

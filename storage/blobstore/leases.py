@@ -13,6 +13,7 @@ import signal
 import sys
 from enum import Enum
 
+from storage.blobstore.mappings import OVERLAY, is_mapped
 from storage.files import file_system_of
 
 # NFS, SMB, CIFS and SMB2, from linux/magic.h. Without a delegation or oplock from the server, their clients return
@@ -44,4 +45,7 @@ def writer_of(descriptor: int) -> OpenState:
         proven = error.errno == errno.EAGAIN and file_system_of(descriptor) not in NEEDS_DELEGATION
         return OpenState.PRESENT if proven else OpenState.UNKNOWN
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return OpenState.UNKNOWN if file_system_of(descriptor) == FUSE else OpenState.NONE
+    file_system = file_system_of(descriptor)
+    if file_system == OVERLAY and is_mapped(descriptor):
+        return OpenState.PRESENT
+    return OpenState.UNKNOWN if file_system == FUSE else OpenState.NONE

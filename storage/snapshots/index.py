@@ -30,6 +30,7 @@ class Index:
     rows: list[Any] = field(default_factory=list)  # the newest layer, parsed but not validated
     checkpoints: dict[str, int] = field(default_factory=dict)  # when each whole checkpoint was saved, in nanoseconds
     incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
+    open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
 
     def encode(self) -> bytes:
         fields = {
@@ -43,6 +44,8 @@ class Index:
             "checkpoints": self.checkpoints,
             "incomplete": sorted(self.incomplete),
         }
+        if self.open_files:
+            fields["open"] = sorted(self.open_files)
         return json.dumps(fields, separators=(",", ":")).encode()
 
 
@@ -63,6 +66,7 @@ def parse_index(content: bytes) -> Index:
             list(fields["rows"]),
             dict(fields["checkpoints"].items()),
             set(fields["incomplete"]),
+            set(fields.get("open", ())),
         )
         if _is_valid(index):
             return index
@@ -80,5 +84,5 @@ def _is_valid(index: Index) -> bool:
         and index.parts.keys() >= {*pages, *index.packs}
         and len(set(pages)) == len(pages)
         and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
-        and all(type(path) is str for path in index.incomplete)
+        and all(type(path) is str for path in (*index.incomplete, *index.open_files))
     )

@@ -19,11 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
 from node.ingest.checkpoints.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
+from node.ingest.checkpoints.fingerprints import Fingerprints
 from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
 from node.ingest.checkpoints.inspection import examine, mark_without_logs
 from node.ingest.checkpoints.matcher import CheckpointMatcher
@@ -36,7 +37,7 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
-from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Record, State
+from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Place, Record, State
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import RECORD_WAIT_SECONDS
 from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
@@ -102,6 +103,10 @@ class CheckpointIngestor:
         self._split: dict[str, int] = {}  # the change tokens of directories that are no longer artifacts
         self.split_count = 0  # how often directories were split up; only a later scan sees their files
         self._wake = asyncio.Event()
+
+    @cached_property
+    def _fingerprints(self) -> Fingerprints:
+        return Fingerprints(self._ingestor.blobstore.trees)
 
     def matcher(self) -> CheckpointMatcher:
         """Return a matcher for the current hosts file."""
@@ -338,10 +343,11 @@ class CheckpointIngestor:
         watched = watcher is not None and bool(watcher.matcher.found.get(path))
         known = self._ingestor.blobstore.revalidator.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
+        self._record_files(known if is_same else None, tree)
         is_shared = bool(self.shared) and self.shared.get(os.path.realpath(folder)) == mark
         if is_shared or (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Inspection(tree, folders, known=True)
-        if (rest_of := self._rest_of(tree, versions)) is not None:
+        if (rest_of := self._rest_of(folder, tree, versions)) is not None:
             return Inspection(tree, folders, lacks="files were removed from it", rest_of=rest_of)
         names = {path.partition("/")[0] for path in paths}
         framework, temp_file = framework_of(folder.name, names), will_be_renamed(folder.name, names)
@@ -359,7 +365,7 @@ class CheckpointIngestor:
         if framework is not None:
             is_rotated = not (lacks or framework.still_running) and is_being_deleted(folder, tree)
             lacks = "files were just removed from it" if is_rotated else lacks
-        if lacks and not (writing or log) and (intact := self._damaged_copy_of(tree, versions)) is not None:
+        if lacks and not (writing or log) and (intact := self._damaged_copy_of(folder, tree, versions)) is not None:
             return Inspection(tree, folders, lacks=lacks, rest_of=intact)
         inspection = Inspection(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
         if framework is not None and framework.still_running:
@@ -372,16 +378,27 @@ class CheckpointIngestor:
     def _settle_seconds(self) -> float:
         return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
 
-    def _rest_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
+    def _rest_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
         """Return the digest of the version of which this directory is a partly deleted, otherwise unchanged copy."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
-        return next((digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree)), None)
+        alike = (digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree))
+        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
 
-    def _damaged_copy_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
+    def _damaged_copy_of(self, folder: Path, tree: Tree, versions: Sequence[Record]) -> Digest | None:
         """Return the digest of the version of which an incomplete directory is a damaged replica, or None."""
         trees = self._ingestor.blobstore.trees
         others = (each for each in versions if each.state is State.LIVE and each.origin != self._ingestor.node)
-        return next((each.digest for each in others if trees.is_replica_of(each.digest, modified_ns(each), tree)), None)
+        alike = (each.digest for each in others if trees.is_replica_of(each.digest, modified_ns(each), tree))
+        return next((digest for digest in alike if not self._fingerprints.contradict(digest, folder, tree)), None)
+
+    def _record_files(self, place: Place | None, tree: Tree, leaves: Sequence[Digest] = ()) -> None:
+        """Record the hashes of an intact directory's files, unless they are known. Runs in a thread."""
+        if place is None or place.digest == NO_DIGEST or not place.size:
+            return
+        with suppress(OSError):  # the next inspection tries again
+            if not self._fingerprints.exist(place.digest):
+                leaves = leaves or self._ingestor.manifest.load_leaves(place.digest) or ()
+                self._fingerprints.record(place.digest, self._ingestor.root / place.path, tree, leaves)
 
     def _groups_others(self, path: str, names: set[str]) -> bool:
         watcher = self._ingestor.watcher
@@ -502,6 +519,7 @@ class CheckpointIngestor:
         saved_ns = 0 if inspection.lacks else save_time_ns(inspection.tree)
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
+        await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))

@@ -220,6 +220,8 @@ class _Job:
                 os.utime(self.root, ns=(listing.index.mtime_ns,) * 2)
         for path in unfinished:
             self.warn(f"{path} is a checkpoint that was never finished")
+        for path in sorted(filter(listing.get, listing.index.open_files)):
+            self.warn(f"{path} was copied while it was open for writing, so it may be incomplete")
         if row["partial"]:
             self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")
         facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}

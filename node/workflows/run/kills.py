@@ -22,6 +22,7 @@ from node.ingest.checkpoints.formats import DamagedError, opened
 from node.ingest.checkpoints.names import is_log, mentions_log
 from node.ingest.stability import is_database
 from node.watch.checkpoints import is_cut_off
+from node.watch.file_sets import LOCK, FileSet
 from node.watch.unclosed import RECORD, record_unclosed
 from node.workflows.restore.publication import private_folder
 from node.workflows.run.processes import ProcessTree, exit_status, files_written_by
@@ -224,6 +225,9 @@ class KillMonitor:
 
 def _is_usable(root: str, path: str) -> bool:
     """Whether a file needs no close: its format proves it whole, or it is a database or a log."""
+    folder, _, name = path.rpartition("/")
+    if name in FileSet(LOCK) and Path(root, folder, "CURRENT").exists():  # RocksDB recovers from a crash
+        return True
     try:
         with opened(Path(root, path)) as file:
             size = os.fstat(file.fileno()).st_size

@@ -91,7 +91,8 @@ def test_the_copy_of_an_open_file_goes_beside_the_closed_version(
             assert restored(watched) == {
                 "table": b"first",
                 "table~incomplete": text,
-                "grown": b"first" + text,
+                "grown": b"first",
+                "grown~incomplete": b"first" + text,
                 "new": text,
             }
     killed_with(watched, "new")

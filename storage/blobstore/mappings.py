@@ -1,0 +1,113 @@
+"""Deals with writes through shared mappings, which need not change a file's times.
+
+On a disk, the kernel updates the times at the first write to each clean page, and a mapping counts as a writer. The
+times of a file that had no writer when it was read therefore reveal every later write. There are two exceptions:
+
+* On overlayfs, a mapping stops counting as a writer when its descriptor is closed. `is_mapped` finds it in `/proc`.
+* A file system in memory does not update the times at all. `hides_writes` detects it, and callers compare the content.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import struct
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from storage.files import FileLayer, file_system_of, opened
+
+OVERLAY = 0x794C7630  # from linux/magic.h
+IN_MEMORY = frozenset({0x01021994, 0x858458F6, 0x958458F6})  # tmpfs, ramfs and hugetlbfs
+ON_DISK = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010})  # ext4, XFS, Btrfs and F2FS
+FS_IOC_FIEMAP = 0xC020660B
+TICK_NS = 20_000_000  # file times lag the clock by up to this much
+
+_WRITABLE = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+) +(.*)")  # the end of a line of /proc/PID/maps
+
+_Key = tuple[int, int] | bytes  # a file's device and inode, or its path
+
+
+def hides_writes(fd: int) -> bool:
+    """Return whether a regular file can be changed through a new mapping without a change of its times."""
+    file_system = file_system_of(fd)
+    if file_system != OVERLAY:
+        return file_system in IN_MEMORY
+    try:
+        fcntl.ioctl(fd, FS_IOC_FIEMAP, struct.pack("QQIIII", 0, 1, 0, 0, 0, 0))
+    except OSError as error:
+        return error.errno == errno.EOPNOTSUPP  # the layer below has no blocks
+    return False
+
+
+def folder_hides_writes(folder: str) -> bool:
+    """Return `hides_writes` for new files in one of the agent's directories; False if it cannot be examined."""
+    with suppress(OSError), opened(FileLayer(), Path(folder), os.O_RDONLY | os.O_DIRECTORY) as fd:
+        if file_system_of(fd) != OVERLAY:
+            return hides_writes(fd)
+        with tempfile.TemporaryFile(dir=folder) as file:
+            return hides_writes(file.fileno())
+    return False
+
+
+def protect_pages(fd: int) -> None:
+    """Write back a file's dirty pages, so that the next write through an undetectable mapping changes its times."""
+    file_system = file_system_of(fd)
+    with suppress(OSError):  # the caller's read reports a failing disk
+        if file_system == OVERLAY:
+            os.fdatasync(fd)  # sync_file_range(2) does not reach the layer below
+        elif file_system in ON_DISK:
+            FileLayer().sync_file_range(fd, 0, 0)
+
+
+def is_mapped(fd: int) -> bool:
+    """Return whether a process that this user may inspect has a shared, writable mapping of a file."""
+    status = os.fstat(fd)
+    keys: list[_Key] = [(status.st_dev, status.st_ino)]
+    with suppress(OSError):  # before Linux 6.8, /proc shows the device of the layer below, so the path must match
+        keys.append(os.readlink(b"/proc/self/fd/%d" % fd))
+    return bool(status.st_size) and _mappings.include(keys, status.st_ctime_ns)
+
+
+class _Mappings:
+    """Caches the shared, writable mappings of all processes, because reading them takes milliseconds. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._processes: dict[_Key, str] = {}
+        self._read_ns = 0
+
+    def include(self, keys: list[_Key], changed_ns: int) -> bool:
+        """A mapping that is newer than the cache matters only once it is written, which changes the file's ctime."""
+        with self._lock:
+            known = [self._processes[key] for key in keys if key in self._processes]
+            if known and not _mapped_by(known[0]).isdisjoint(keys):
+                return True
+            is_current = changed_ns + TICK_NS < self._read_ns <= time.time_ns()
+            if known or not is_current:
+                self._read()
+            return any(key in self._processes for key in keys)
+
+    def _read(self) -> None:
+        self._read_ns = time.time_ns()
+        self._processes = {}
+        with suppress(OSError):
+            for process in filter(str.isdigit, os.listdir("/proc")):
+                self._processes |= dict.fromkeys(_mapped_by(process), process)
+
+
+def _mapped_by(process: str) -> set[_Key]:
+    keys: set[_Key] = set()
+    with suppress(OSError), open(f"/proc/{process}/maps", "rb") as maps:
+        for major, minor, inode, path in _WRITABLE.findall(maps.read()):
+            keys.add((os.makedev(int(major, 16), int(minor, 16)), int(inode)))
+            keys.add(path)
+    return keys
+
+
+_mappings = _Mappings()

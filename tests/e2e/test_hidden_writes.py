@@ -1,0 +1,95 @@
+"""Tests changes below the root that a file's size and times do not show, and logs without a log's name."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, holds, running, started, written
+from tests.support.mapped_files import Mapping, folder_in_memory, write_through_mapping
+from tests.support.trees import save_checkpoint
+
+pytestmark = pytest.mark.processes
+KINDS = {"kinds": {"run": {"paths": ["runs/**"]}}}
+LINE = b"step 1, loss 0.5\n"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running(sections=KINDS, copy_max="100kB") as fleet:
+        (fleet.nodes["a"].root / "runs").mkdir()
+        yield fleet
+
+
+def is_safe(fleet: LocalFleet, seconds: float = GENEROUS_SECONDS) -> bool:
+    return bool(fleet.ask("a", "safe", deadline_seconds=seconds)["safe"])
+
+
+def assert_replicated(fleet: LocalFleet, path: Path) -> None:
+    assert is_safe(fleet)
+    holds(fleet, "b", str(path.relative_to(fleet.nodes["a"].root)), path.read_bytes())
+
+
+def test_growing_text_is_safe_while_it_is_open(fleet: LocalFleet) -> None:
+    path = fleet.nodes["a"].root / "runs/progress"
+    with path.open("wb", 0) as log:
+        log.write(LINE)
+        assert not is_safe(fleet, 1)
+        log.write(LINE)
+        assert_replicated(fleet, path)
+
+
+def test_an_edit_in_the_middle_of_a_streamed_log_is_found(fleet: LocalFleet, tmp_path: Path) -> None:
+    path = fleet.nodes["a"].root / "runs/stdout"
+    with path.open("wb", 0) as log:
+        log.write(LINE * 20_000)
+        assert is_safe(fleet)
+        os.pwrite(log.fileno(), b"edit", 100_000)
+        log.write(LINE)
+        assert is_safe(fleet)
+        fleet.spore("a", "get", "run/runs/stdout", "-o", str(tmp_path / "got"))
+        assert (tmp_path / "got").read_bytes() == path.read_bytes()
+
+
+def test_a_small_log_is_compared_while_it_is_mapped(fleet: LocalFleet) -> None:
+    path = written(fleet, "a", "runs/mapped.log", LINE)
+    with closing(Mapping(path)) as mapping:
+        for _ in range(2):
+            mapping.increment()
+            assert_replicated(fleet, path)
+
+
+def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFleet) -> None:
+    folder = save_checkpoint(fleet.nodes["a"].root / "runs", 1, 17 << 20)
+    assert is_safe(fleet)
+    (folder / "trainer_state.json").unlink()
+    assert is_safe(fleet)
+    weights = folder / "model.safetensors"
+    before = weights.stat()
+    write_through_mapping(weights, 5 << 20)
+    os.utime(weights, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert not is_safe(fleet, 1)
+    for path in folder.iterdir():
+        path.unlink()
+    folder.rmdir()
+
+
+def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    with folder_in_memory() as folder:
+        monkeypatch.setattr(tempfile, "tempdir", str(folder))
+        with running(sections=KINDS) as fleet:
+            path = written(fleet, "a", "runs/values", bytes(100))
+            weights = save_checkpoint(path.parent, 1) / "model.safetensors"
+            assert_replicated(fleet, path)
+            fleet.kill("a")
+            write_through_mapping(path)
+            write_through_mapping(weights, weights.stat().st_size - 1)
+            started(fleet, "a")
+            assert_replicated(fleet, path)
+            assert_replicated(fleet, weights)
