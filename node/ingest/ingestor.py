@@ -323,13 +323,31 @@ class Ingestor:
                 await self.wake.wait()
                 continue
             self.running.update(found.path for found in batch)
+            ingested: list[Found] = []
             try:
-                await self._accept(batch)
+                ingested = await self._accept(batch)
             except Exception as error:  # for example an unreadable manifest; retry this batch and continue
                 for found in batch:
                     self._not_accepted(found, error)
             finally:
-                self.running.difference_update(found.path for found in batch)
+                self.running -= {found.path for found in batch} - {found.path for found in ingested}
+            if ingested:
+                self.spawn(self._finish(ingested))
+
+    async def _finish(self, ingested: list[Found]) -> None:
+        """Keep files in `running` until their puts are committed, then discard the reports that repeat them.
+
+        Before the commit the manifest lacks the files, so a scan or a late event reports them again.
+        """
+        try:
+            await self.committed()
+            for found in ingested:
+                again = self.queue.get(found.path)
+                if again is not None and again in (found, replace(found, live=False)):
+                    del self.queue[found.path]
+        finally:
+            self.running.difference_update(found.path for found in ingested)
+            self.wake.set()
 
     def _next_files(self) -> list[Found]:
         """Dequeue the next batch. Small files are batched, so that they share one thread call and one fsync."""
@@ -349,7 +367,8 @@ class Ingestor:
             del self.queue[found.path]
         return batch
 
-    async def _accept(self, batch: list[Found]) -> None:
+    async def _accept(self, batch: list[Found]) -> list[Found]:
+        """Ingest a batch, and return the files that were put."""
         await self.wait_for_space()
         asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
         loop = asyncio.get_running_loop()
@@ -358,6 +377,7 @@ class Ingestor:
             names, paths = tuple(name for name, _ in answers), tuple(found.path for found, _ in asked)
             digests = tuple(taken.accepted.digest for _, taken in answers if isinstance(taken, Ingested))
             self.post(PutsAhead(names, digests, paths))
+        ingested = []
         for (found, _), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Ingested):
                 self.troubles.pop(found.path, None)
@@ -365,13 +385,10 @@ class Ingestor:
                 unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
                 known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
                 self.put(name, taken, known)
-                if isinstance(taken.accepted.source, Referenced):
-                    await self.committed()  # until the commit, a scan would find it unknown and hash it again
-                again = self.queue.get(found.path)  # reported again in the meantime
-                if again is not None and again in (found, replace(found, live=False)):
-                    del self.queue[found.path]
+                ingested.append(found)
             else:
                 self._not_accepted(found, taken)
+        return ingested
 
     def _request(self, found: Found) -> FileRequest | None:
         """Build the request for a worker thread, or return None if the file cannot be an artifact."""

@@ -181,38 +181,41 @@ def test_a_file_reported_again_during_ingestion_is_ingested_once(
         with ThreadPoolExecutor(1) as threads:
             taking = idle(bench, events, threads)
             taking.queue["runs/a"] = replace(found, **again)
-            await taking._accept([found])
+            await taking._finish(await taking._accept([found]))
             assert list(taking.queue) == ["runs/a"] * stays
 
     run(story)
     assert [type(event) for event in events] == [Put]
 
 
-def test_a_large_file_reported_again_before_its_commit_is_ingested_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
+@pytest.mark.parametrize("size", [3, 2 * INLINE_BYTES_MAX])
+def test_a_file_that_a_scan_finds_before_its_commit_is_ingested_once(tmp_path: Path, size: int) -> None:
     bench, events = Bench(tmp_path), list[Event]()
-    size = 2 * INLINE_BYTES_MAX
-    status = bench.write("runs/a", bytes(size)).stat()
-    found = Found("checkpoint", "runs/a", status.st_dev, status.st_ino, size, status.st_mtime_ns, 0o644, live=True)
-    accept = bench.blobstore.accept_file
-    bench.blobstore.accept_file = lambda path, stamp, **_: accept(path, stamp, copy_max_bytes=0)  # type: ignore[method-assign, assignment, misc]
+    bench.write("runs/a", bytes(size))
+
+    def puts() -> list[Put]:
+        return [event for event in events if isinstance(event, Put)]
 
     async def story() -> None:
+        commit = asyncio.Event()
         with ThreadPoolExecutor(1) as threads:
             taking = idle(bench, events, threads)
-            waited = list[int]()
-
-            async def committed() -> None:
-                waited.append(len(events))
-                taking.found(found)
-
-            taking.committed = committed
-            await taking._accept([found])
-            assert (waited, taking.queue) == ([1], {})
+            taking.committed = commit.wait  # type: ignore[assignment]
+            await taking.start()
+            try:
+                await until(puts, "the first put")
+                assert taking.watcher is not None
+                await taking.watcher.rescan()
+                bench.write("runs/b", b"no file waits for another one's commit")
+                await until(lambda: puts()[-1].name.endswith("b") and not taking.watcher.facts.candidates, "the other")
+                bench.manifest.places.update({put.place.path: put.place for put in puts()})
+                commit.set()
+                await until(lambda: not (taking.queue or taking.running), "the ingestor to be idle")
+            finally:
+                await taking.stop()
 
     run(story)
+    assert [put.name for put in puts()] == ["checkpoint/runs/a", "checkpoint/runs/b"]
 
 
 def test_a_failed_file_is_ingested_when_it_is_reported_again(tmp_path: Path) -> None:
