@@ -21,7 +21,7 @@ from node.bulk.http1 import BadHeadError, Body, ChunkedBody, Head, body_of
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
-from node.bulk.xor_delta import XorDeltaReader, request_xor_delta
+from node.bulk.xor_delta import Refusal, XorDeltaReader, request_xor_delta
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
 from protocol.errors import Code, SporeError
 from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
@@ -163,8 +163,9 @@ class RunReader:
         if not self._speeds.may_have_xor_delta(peer, self._record.digest):
             return False
         body = request_xor_delta(connection, self._record.digest, older, run, percent, self._headers)
-        if body is None:
+        if body is Refusal.PERMANENT:
             self._speeds.disable_xor_delta(peer, self._record.digest)
+        if isinstance(body, Refusal):
             return False
         self._take_run(peer, run, body, lambda index, view: reader.read_chunk(body, peer, index, view))
         body.finish()

@@ -53,7 +53,7 @@ from node.bulk.stream import ConnectionClosedError, Stream, StreamBrokenError, T
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
-from node.bulk.xor_delta import XorDeltaWriter
+from node.bulk.xor_delta import NOT_YET, XorDeltaWriter
 from node.pki.admission import PeerRejectedError, explain_handshake_error, outside_scope
 from node.pki.certificates import CertificateFacts
 from node.pki.tls import IdentityContexts
@@ -281,7 +281,8 @@ class _Connection:
         except (StoreError, OSError) as error:
             return self._refuse(500, sentence_of(error), keep=keep)
         if blob is None:
-            return self._refuse(404, f"{self._server.contexts.identity.node} does not hold {digest.hex()}", keep=keep)
+            message = f"{self._server.contexts.identity.node} does not hold {digest.hex()}"
+            return self._refuse(404, message, keep, {**NOT_YET})
         try:
             return answer(blob)
         except UnsatisfiableRangeError:
@@ -337,7 +338,9 @@ class _Connection:
         if not run.count or run.first + run.count > chunk_count(blob.size):
             raise BadHeadError(f"the range of {run.count} chunks from chunk {run.first} is empty or out of bounds")
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
-            return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)
+            return self._refuse(404, f"{node} does not have these bytes yet", keep, {**NOT_YET})
+        if isinstance(blob, PartialBlob) and asked["by"] == "path" and blob.layout is None:
+            return self._refuse(404, f"{node} does not have the listing yet", not head.closes, {**NOT_YET})
         older = self._server.blobstore.delta_bases.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
         if older is None:  # keep the connection regardless of load: a request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)

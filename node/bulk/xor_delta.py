@@ -9,6 +9,7 @@ delta is verified by its digest like any other.
 
 from __future__ import annotations
 
+import enum
 import struct
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +30,7 @@ from storage.errors import StoreError
 
 _WHOLE, _ZSTD, _PLANES = range(3)
 SPARSE_SHARE = 0.1  # a delta that compresses this well is not compared with other encodings
+NOT_YET = {"Retry-After": 0}  # marks a 404 after which the peer may still send deltas of the artifact
 _HEAD = struct.Struct("<BI")
 _SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and CRLF
 _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
@@ -101,15 +103,20 @@ class XorDeltaWriter:
             self._stream.send(self._frame[: end + 2], allow)
 
 
+class Refusal(enum.Enum):
+    TEMPORARY = enum.auto()  # the peer has not received the chunks or the directory's listing yet
+    PERMANENT = enum.auto()  # it lacks the older version, or delta support
+
+
 def request_xor_delta(
     connection: Connection, digest: Digest, older: DeltaBase, run: ChunkRange, percent: int, headers: dict[str, str]
-) -> ChunkedBody | None:
-    """Request chunks as XOR deltas. Return the body, or None if the peer lacks `older` or delta support."""
+) -> ChunkedBody | Refusal:
+    """Request chunks as XOR deltas. Return the body, or why the peer sends none."""
     query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
     head = connection.get(f"/v1/difference/{digest.hex()}?{query}&percent={percent}", headers)
     if head.status != 200:
         connection.read_error(head)
-        return None
+        return Refusal.TEMPORARY if "retry-after" in head.headers else Refusal.PERMANENT
     return ChunkedBody(connection.stream)
 
 

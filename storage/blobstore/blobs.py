@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Protocol
 
 from protocol.chunks import CHUNK_BYTES
@@ -122,8 +122,9 @@ class FileBlob:
 class PartialBlob:
     """Reads the verified chunks of an incomplete artifact from staging."""
 
-    def __init__(self, partial: ChunkedPartial) -> None:
+    def __init__(self, partial: ChunkedPartial, open_published: OpenBlob) -> None:
         self._partial = partial
+        self._open_published = open_published
 
     @property
     def size(self) -> int:
@@ -132,7 +133,7 @@ class PartialBlob:
     @property
     def layout(self) -> Layout | None:
         """The layout of a directory artifact, once its listing has arrived."""
-        return self._partial.layout
+        return self._partial.read_layout()
 
     def covers(self, first: int, end: int) -> bool:
         """Return whether every chunk of this byte range has arrived."""
@@ -140,10 +141,19 @@ class PartialBlob:
         return first < end and not self._partial.lacking(chunks)
 
     def read_into(self, view: memoryview, offset: int) -> int:
+        wanted, record = view[: max(0, self.size - offset)], self._partial.record
         try:
-            return self._partial.staged.read_into(view[: max(0, self.size - offset)], offset)
+            count = self._partial.staged.read_into(wanted, offset)
         except OSError as error:
-            raise failure(error, f"read {self._partial.record.name} in staging") from error
+            raise failure(error, f"read {record.name} in staging") from error
+        if count == len(wanted):
+            return count
+        # The publication of a directory cuts the archive's following bytes off each large file.
+        published = self._open_published(record.digest)
+        if published is None:
+            raise BlobChangedError(f"{record.name} left staging while it was read")
+        with closing(published):
+            return published.read_into(wanted, offset)
 
     def drop_cached(self, first: int, count: int) -> None:
         """Drop chunks from the page cache, as far as they are synced."""

@@ -170,9 +170,20 @@ class BlobStore:
                 self.trash.copy_in(dropped, InlineBlob(content))
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
-        """Open the verified chunks of an artifact that is being received; None if it is not being received."""
+        """Open the verified chunks of an artifact that is being received; None if it is not being received.
+
+        If a publication has just consumed a directory's chunks, this waits until `open_blob` finds the directory.
+        """
         partial = self._staging.reading(digest)
-        return PartialBlob(partial) if partial is not None else None
+        if partial is None:
+            self._folder_publisher.under_way.wait_for(digest)
+            return None
+        return PartialBlob(partial, self._open_published)
+
+    def _open_published(self, digest: Digest) -> Blob | None:
+        """Open content after any running publication of it as a directory has ended."""
+        self._folder_publisher.under_way.wait_for(digest)
+        return self.open_blob(digest)
 
     def path_of(self, digest: Digest) -> Path | None:
         """Return the path of a file whose stat matches this digest's location, or None."""
@@ -217,7 +228,7 @@ class BlobStore:
 
     def open_stored_or_staged(self, record: Record) -> Blob | None:
         """Open an artifact that may be published at any moment, which moves it from staging to the store."""
-        return self.open_blob(record.digest) or self.open_staged(record) or self.open_blob(record.digest)
+        return self.open_blob(record.digest) or self.open_staged(record) or self._open_published(record.digest)
 
     def forget_staged(self, record: Record) -> None:
         """Delete a small artifact from staging after a `get`. A large one stays cached, within the staging limit."""

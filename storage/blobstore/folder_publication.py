@@ -12,7 +12,7 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +42,7 @@ from storage.blobstore.safe_paths import (
 from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
+from storage.blobstore.under_way import UnderWay
 from storage.blobstore.unpacking import begin_tree
 from storage.errors import InvalidPathError, StoreError, storage_errors
 from storage.files import FileLayer
@@ -113,13 +114,15 @@ class FolderPublisher:
     lookups: BlobStoreLookups
     open_blob: OpenBlob
     private: PrivateFiles
+    # By digest. Publication consumes the staging files before the directory has a location.
+    under_way: UnderWay = field(default_factory=UnderWay)
 
     def publish(self, item: Publication) -> Outcome:
         """Publish one directory. A failure is returned in the outcome, not raised."""
         record = item.record
         temp_file: _TempFile | None = None
         try:
-            with storage_errors(f"publish {record.name}"):
+            with self.under_way.during(record.digest), storage_errors(f"publish {record.name}"):
                 while (named := self._name(item, temp_file)) is None:
                     temp_file = self._make(record, item.spare)
         except StoreError as error:
@@ -147,7 +150,8 @@ class FolderPublisher:
                     return _Named(older)
                 if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
                     with suppress(FileExistsError):
-                        named = self._take(temp_file, relpath, record, None if free else older)
+                        with self.trees.places.renames.during(relpath):
+                            named = self._take(temp_file, relpath, record, None if free else older)
                         links.published(record, named.place, replaced=not free)
                         return named
             existing = self.trees.existing(record.digest, record.size)
@@ -155,7 +159,8 @@ class FolderPublisher:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
             self.trees.discard(self.trees.store.root / kept)  # remove any invalid directory at this path
-            return _Named(self._move_into_place(temp_file, kept, record))
+            with self.trees.places.renames.during(kept):
+                return _Named(self._move_into_place(temp_file, kept, record))
 
     def _unmodified(self, relpath: str) -> Place | None:
         """Return the recorded location of a path if the directory there is unmodified."""

@@ -1,7 +1,7 @@
 """Maps digests to local paths, combining the manifest with changes that are not committed yet.
 
 Between a publication and its commit, a scan could mistake the replica for a user's file. Publication therefore records
-each location here first.
+each location here first. A reader waits for `renames`, or it would find the file missing and withdraw the location.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from protocol.multimap import Multimap
 from protocol.values import NO_DIGEST, Digest, Place
 from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
+from storage.blobstore.under_way import UnderWay
 
 RECENT_MAX = 16_384  # commits follow within a second; this covers ten seconds of publishing small files
 
@@ -57,6 +58,7 @@ class Places:
         self._by_digest: Multimap[Digest, Place] = Multimap()
         self._removed: OrderedDict[str, None] = OrderedDict()  # paths that spore recently removed
         self._linked: OrderedDict[str, None] = OrderedDict()  # paths that spore recently created
+        self.renames = UnderWay()  # paths whose new location is recorded, but whose file may not be in place yet
         self.derived: dict[str, Place] = {}  # directories that were assembled from snapshots; none counts as a copy
         self.prove: Callable[[Place], Place | None] = _nothing  # hashes a file whose stat changed (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)

@@ -19,11 +19,11 @@ from typing import Protocol
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches, split_leaves
 from protocol.names import is_folder
 from protocol.values import DIGEST_BYTES, SNAPSHOT_MARK, ChunkRange, Digest, Record
-from storage.archive.layout import Layout
+from storage.archive.layout import Layout, find_listing, read_listing
 from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map, map_bytes, read_file, replace_file
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import StorageFailedError, WrongBytesError, storage_errors
+from storage.errors import StorageFailedError, StoreError, WrongBytesError, storage_errors
 from storage.files import FileLayer
 
 MARK_CHUNKS = 64  # chunks between syncs: 64 MiB, or about a second on a fast disk
@@ -102,6 +102,7 @@ class ChunkedPartial:
         self.record = record
         self.users = 1  # reference count, guarded by the lock of `Staging`
         self.unpacking: Unpacking | None = None  # set for a directory artifact that will be published
+        self._layout: Layout | None = None  # cached by `read_layout`
         self._files = files
         self._path = path
         self.staged = staged
@@ -152,6 +153,19 @@ class ChunkedPartial:
     @property
     def layout(self) -> Layout | None:
         return self.unpacking.layout if self.unpacking is not None else None
+
+    def read_layout(self) -> Layout | None:
+        """Return a directory's layout once its listing has arrived, also if no download extracts it, as in a push."""
+        self._layout = self._layout or self.layout
+        if self._layout is not None or not is_folder(self.record.name):
+            return self._layout
+        with suppress(StoreError, OSError):
+            if self.lacking(ChunkRange(self._total - 1, 1)):
+                return None
+            first = find_listing(self.record.size, self.staged.read)[0] // CHUNK_BYTES
+            if not self.lacking(ChunkRange(first, self._total - first)):
+                self._layout = Layout(read_listing(self.record.size, self.staged.read))
+        return self._layout
 
     def fill(self) -> int:
         with self._filling:

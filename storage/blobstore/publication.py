@@ -306,14 +306,15 @@ class Publisher:
         target = job.folder.path / job.relpath.rpartition("/")[2]
         place = place_of(job.relpath, job.record.digest, job.stamp, published=True)
         self._claims.note(job.relpath, job.stamp.size, job.stamp.mtime_ns, job.record.digest)
-        before = self._places.remember(place)  # before the file appears, so that a scan never ingests the replica
-        try:
-            taken = self._replace(job, target) if job.older else self._take_free(job, target)
-        except PermissionError:
-            taken = False  # the agent may not write to this directory
-        except OSError:
-            self._restore_location(job.relpath, before)
-            raise
+        with self._places.renames.during(job.relpath):
+            before = self._places.remember(place)  # first, so that a scan never ingests the replica
+            try:
+                taken = self._replace(job, target) if job.older else self._take_free(job, target)
+            except PermissionError:
+                taken = False  # the agent may not write to this directory
+            except OSError:
+                self._restore_location(job.relpath, before)
+                raise
         if taken:
             job.place = place
             self._links.published(job.record, place, replaced=job.older is not None)

@@ -121,6 +121,7 @@ class Revalidator:
         return self.trees.open(place) if is_folder_path(place.path) else self._open_file(place, least)
 
     def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:
+        self.places.renames.wait_for(place.path)
         try:
             fd, status = open_below(self.files, self.store.root, place.path)
         except (FileGoneError, InvalidPathError) as error:

@@ -93,6 +93,7 @@ class Trees:
 
     def open(self, place: Place) -> FolderBlob | None:
         """Open a directory as an archive. If its stat changed, hash it, and unregister it if its content differs."""
+        self.places.renames.wait_for(place.path)
         opened = self._cached(place)
         if opened is None:
             with self._opening[hash(place.path) % OPENED_MAX]:
