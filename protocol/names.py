@@ -22,7 +22,8 @@ OWN_FOLDER = ".spore"  # below every root: store UUID, staging, versions
 REMOVED_FOLDER = f"{OWN_FOLDER}/removed"  # replicas that a user deleted from the root, and that the node still holds
 PRIVATE_FOLDERS = (f"{OWN_FOLDER}/versions", f"{OWN_FOLDER}/folders", REMOVED_FOLDER)
 PRIVATE_NAME = re.compile(r"([0-9a-f]{64})(?:\+(.+)\+[0-9a-f]+|(?:-[0-9a-f]{32})?(\..+)?)")  # digest, holder, suffix
-CHECKPOINT_INDEX = ".metadata"  # the index file of torch.distributed.checkpoint; no shard loads without it
+# Dot files without which the data beside them does not load: torch.distributed.checkpoint, TorchSnapshot and Zarr 2.
+INDEX_FILES = (".metadata", ".snapshot_metadata", ".zarray", ".zattrs", ".zgroup", ".zmetadata")
 PEERS_FOLDER = "peers"  # below every root: other nodes' files
 NOT_PARTS = frozenset(("", ".", ".."))  # path components with a special meaning
 SQLITE_SIDECARS = ("-wal", "-shm", "-journal")  # SQLite replays such a file into the database beside it
@@ -211,7 +212,8 @@ def beside_path(name: str) -> str | None:
 
 def is_hidden(path: str) -> bool:
     """Whether a path has a component that begins with a dot. Programs may read such files without being asked."""
-    return "/." in f"/{path}".removesuffix(f"/{CHECKPOINT_INDEX}")
+    folder, _, file = path.rpartition("/")
+    return "/." in f"/{folder if file in INDEX_FILES else path}"
 
 
 def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> str:

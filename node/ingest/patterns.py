@@ -13,11 +13,10 @@ from functools import cached_property, reduce
 from itertools import pairwise
 
 from protocol.errors import Code, SporeError
-from protocol.names import OWN_FOLDER, PEERS_FOLDER
+from protocol.names import INDEX_FILES, OWN_FOLDER, PEERS_FOLDER
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's auxiliary files, which are never artifacts
-# The exempt dotfiles belong to torch.distributed.checkpoint and to Zarr, which Orbax and Megatron use.
-_UNHIDDEN = r"(?!\.(?!(?:metadata|zarray|zattrs|zgroup)\Z))"
+_UNHIDDEN = rf"(?!(?!(?:{'|'.join(map(re.escape, INDEX_FILES))})\Z)\.)"
 _VISIBLE = rf"{_UNHIDDEN}[^/]+"
 _PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket is a literal character
 

@@ -253,6 +253,6 @@ def test_every_received_name_is_published_below_the_root_or_refused(
 
 
 def test_a_path_with_a_dot_component_is_hidden_except_for_a_checkpoint_index() -> None:
-    hidden = [".env", "a/.env", ".git/config", "a/.b/c", ".metadata/x", ".a/.metadata", "a/.metadata2"]
+    hidden = [".env", "a/.env", ".git/config", "a/.b/c", ".metadata/x", ".a/.metadata", "a/.metadata2", ".zshrc"]
     plain = ["a", "a.b/c.d", "a./b", ".metadata", "run/.metadata", "run/x.metadata"]
     assert [path for path in hidden + plain if is_hidden(path)] == hidden

@@ -151,7 +151,11 @@ def test_an_unreadable_file_is_refused_with_advice(
         ("models/*.pth", ["models/a.pth"], ["models/d/a.pth", "models/.a.pth.Xy12", "models/.a.pth"]),
         ("checkpoints/*", ["checkpoints/a", "checkpoints/a b"], ["checkpoints", "checkpoints/a/b", "checkpoints/.a"]),
         ("data/**", ["data/a", "data/b/c"], ["data", "data/.b/c", "data/.env"]),
-        ("runs/**", ["runs/step-1/.metadata", "runs/w/.zarray"], ["runs/.metadata/a", "runs/.metadata.tmp"]),
+        (
+            "runs/**",
+            ["runs/step-1/.metadata", "runs/w/.zarray", "runs/.zmetadata"],
+            ["runs/.metadata/a", "runs/.metadata.tmp"],
+        ),
         ("**/w.bin", ["w.bin", "a/b/w.bin"], [".spore/w.bin", "peers/w.bin", "a/xw.bin"]),
         (".hidden/.*.cfg", [".hidden/.a.cfg"], [".hidden/a.cfg"]),
         ("run[0-9]/[!a-c]?.x", ["run7/dz.x"], ["run7/az.x", "runx/dz.x", "run7/d/.x"]),

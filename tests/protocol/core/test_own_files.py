@@ -104,8 +104,9 @@ def test_a_peers_dotfiles_are_never_published_at_their_own_path(name: str) -> No
     assert asked(ready(), record(name, 6)).path == f"peers/{name}"
 
 
-def test_the_index_of_a_checkpoint_is_published_with_its_shards() -> None:
-    assert asked(ready(), record("npz/step-1/.metadata", 6)).path == "step-1/.metadata"
+@pytest.mark.parametrize("index", [".metadata", ".snapshot_metadata", ".zarray", ".zattrs", ".zgroup", ".zmetadata"])
+def test_the_index_of_a_checkpoint_is_published_with_its_shards(index: str) -> None:
+    assert asked(ready(), record(f"npz/step-1/{index}", 6)).path == f"step-1/{index}"
 
 
 def test_a_version_below_peers_is_not_published_again() -> None:
