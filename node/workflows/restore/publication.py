@@ -35,26 +35,28 @@ class Aside:
             if not os.path.lexists(f"{self._root}/{path}"):
                 continue
             if not self.directory:
-                top = private_folder(self._root, ASIDE)
+                with writable(self._root):
+                    top = private_folder(self._root, ASIDE)
                 self.directory = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=top)
             os.makedirs(os.path.dirname(f"{self.directory}/{path}"), exist_ok=True)
-            with _writable(f"{self._root}/{path}", f"{self.directory}/{path}"):
-                _move(f"{self._root}/{path}", f"{self.directory}/{path}")
+            source = f"{self._root}/{path}"
+            with writable(os.path.dirname(source)):
+                _move(source, f"{self.directory}/{path}")
             self.paths.append(path)
 
 
 @contextmanager
-def _writable(source: str, target: str) -> Iterator[None]:
-    """Let a read-only directory be moved, which rewrites its `..` entry (rename(2))."""
-    mode = os.lstat(source).st_mode
-    if not stat.S_ISDIR(mode) or os.access(source, os.W_OK):
+def writable(path: str, moved_to: str = "") -> Iterator[None]:
+    """Let this user change a read-only directory of theirs during the block, which may move it. Raises OSError."""
+    mode = os.lstat(path).st_mode
+    if not stat.S_ISDIR(mode) or mode & stat.S_IWUSR or os.access(path, os.W_OK):
         yield
         return
-    os.chmod(source, stat.S_IMODE(mode) | stat.S_IWUSR)
+    os.chmod(path, stat.S_IMODE(mode) | stat.S_IWUSR)
     try:
         yield
     finally:
-        os.chmod(source if os.path.lexists(source) else target, stat.S_IMODE(mode))
+        os.chmod(path if os.path.lexists(path) else moved_to or path, stat.S_IMODE(mode))
 
 
 def private_folder(root: str, name: str) -> str:
@@ -113,19 +115,32 @@ def backdate(root: str, paths: Iterable[str], before_ns: int, aside: Aside) -> N
 def _move(source: str, target: str) -> None:
     """Rename, or copy and delete if a mount point is between the two."""
     try:
-        os.rename(source, target)
+        _rename(source, target)
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
         holder = private_folder(os.path.dirname(target), RESTORING)
-        shutil.rmtree(holder)
+        _remove_folder(holder)
         os.mkdir(holder, 0o700)
         is_folder = stat.S_ISDIR(os.lstat(source).st_mode)
         if is_folder:
             shutil.copytree(source, f"{holder}/copy", symlinks=True)
         else:
             shutil.copy2(source, f"{holder}/copy", follow_symlinks=False)
-        os.rename(f"{holder}/copy", target)
+        _rename(f"{holder}/copy", target)
         os.sync()
         os.rmdir(holder)
-        (shutil.rmtree if is_folder else os.unlink)(source)
+        (_remove_folder if is_folder else os.unlink)(source)
+
+
+def _rename(source: str, target: str) -> None:
+    with writable(source, target):  # moving a directory rewrites its `..` entry (rename(2))
+        os.rename(source, target)
+
+
+def _remove_folder(top: str) -> None:
+    """Delete a directory, and the read-only directories in it."""
+    for folder, _, _ in os.walk(top):
+        if not os.access(folder, os.W_OK):
+            os.chmod(folder, 0o700)
+    shutil.rmtree(top)
