@@ -5,7 +5,7 @@ in a process that sshd or an agent starts. Agents only forward the bytes.
 
 In the user's process:
 - `addresses`, `plans`, `task_files`, `targets` and `runs` define what is sent where.
-- `gitignore` and `ignore_rules` select the files, and `inotify` reports changes.
+- `ignore_text`, `gitignore` and `ignore_rules` select the files, and `inotify` reports changes.
 - `mirror` debounces changes, `destination` syncs one destination, and `registry` tracks running mirrors.
 
 In the agent:

@@ -6,7 +6,6 @@ little as it can and never backtracks, so no pattern is slow.
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import string
@@ -33,13 +32,6 @@ _NOTHING = "(?!)"
 
 def _bytewise(text: str) -> str:
     return text if text.isascii() else os.fsencode(text).decode("latin-1")
-
-
-def lines_of(content: bytes) -> list[str]:
-    """Split an ignore file into lines. Unlike git, this also decodes UTF-16, which PowerShell writes."""
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        content = content.decode("utf-16", errors="replace").encode()
-    return [line.removesuffix("\r") for line in os.fsdecode(content.removeprefix(codecs.BOM_UTF8)).split("\n")]
 
 
 class Patterns:

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.mirror.endpoint.folder import joined
-from node.mirror.gitignore import Patterns, lines_of
+from node.mirror.gitignore import Patterns
+from node.mirror.ignore_text import lines_of
 
 EDITORS = (".*.sw[a-px]", ".#*")  # swap files of Vim and lock files of Emacs
 GIT_SECONDS_MAX = 60
@@ -203,7 +204,7 @@ def _lines(file: str) -> tuple[str, ...]:
         return ()
     if os.path.getsize(file) > FILE_BYTES_MAX:
         raise OSError(f"{file} has more than {FILE_BYTES_MAX:,} bytes")
-    return tuple(lines_of(Path(file).read_bytes()))
+    return tuple(lines_of(Path(file).read_bytes(), file))
 
 
 _compiled = lru_cache(maxsize=1024)(Patterns)  # every full scan rereads all ignore files

@@ -7,7 +7,8 @@ import os
 from functools import lru_cache
 from typing import Literal
 
-from node.mirror.gitignore import Patterns, lines_of
+from node.mirror.gitignore import Patterns
+from node.mirror.ignore_text import lines_of
 from storage.snapshots.entries import ASIDE, RESTORING
 
 IGNORE_FILE = ".sporeignore"
@@ -35,7 +36,11 @@ Exclusion = Literal["", "ignored", "secret"]
 
 _SECRETS = Patterns(SECRETS)
 _EITHER = Patterns((*REGENERATED, *SECRETS))
-_compiled = lru_cache(maxsize=1024)(lambda content: Patterns(lines_of(content)))  # every scan rereads the files
+
+
+@lru_cache(maxsize=1024)  # every scan rereads the files
+def _compiled(content: bytes) -> Patterns:
+    return Patterns(lines_of(content, f"its {IGNORE_FILE}"))
 
 
 def scope_in(outer: Scope, folder: str, folder_fd: int) -> Scope:
