@@ -123,7 +123,7 @@ def _decoded(lines: list[bytes]) -> list[str]:
     legacy = {line for line in lines if not (line.isascii() or line.startswith(b"#"))}
     if len(legacy) > LEGACY_LINES_MAX:
         raise ValueError("too many lines are not UTF-8")
-    decoded = []
+    decoded: list[str] = []
     for line in lines:
         readings = {line}
         for page in CODE_PAGES if line in legacy else ():

@@ -60,7 +60,7 @@ def _of_file(env: Env, path: str) -> Credential:
 
 
 def _account(info: dict[str, Any]) -> Any:
-    """Return google-auth's object for a credentials file, like `_load_credentials_from_info` in its `_default.py`."""
+    """Return google-auth's object for a file, like `_load_credentials_from_info` in `auth/_default.py`."""
     from google.auth import aws, external_account_authorized_user, identity_pool, impersonated_credentials, pluggable
     from google.oauth2 import credentials, service_account
 
@@ -108,7 +108,7 @@ def _of_machine(env: Env) -> Credential:
 
 
 def _has_metadata_service(env: Env, request: Any) -> bool:
-    """Decide like `is_on_gce` in `_metadata.py`: by the firmware's product name, or by three probes in 3 to 12 s."""
+    """Decide like google-auth's `is_on_gce`: by the firmware's product name, or by three probes in 3 to 12 s."""
     from google.auth.compute_engine import _metadata
 
     library: Any = _metadata  # it has no type hints

@@ -1,6 +1,6 @@
 """Caches credentials. They are looked up at first use, before they expire, and after a rejection.
 
-As in botocore (`credentials.py`, `RefreshableCredentials._refresh`), one thread renews them early, the others continue
+As in `RefreshableCredentials._refresh` of `botocore/credentials.py`, one thread renews them early, the others continue
 with the old ones, and a failure of that renewal is ignored. botocore blocks every caller in the last ten minutes. spore
 blocks only after the expiry, because it signs each attempt anew and repeats a request that was rejected.
 """
