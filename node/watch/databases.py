@@ -131,7 +131,8 @@ class Databases:
         if len(self._first_seen) > SEEN_MAX:
             self._first_seen.clear()
         has_changed = self._first_seen.setdefault(database.path, state) != state
-        may_change = status.st_size <= COPIED_BYTES_MAX and time.time() - status.st_mtime < RECENT_SECONDS
+        is_recent = time.time() - status.st_mtime < RECENT_SECONDS
+        may_change = is_recent and WHOLE_BYTES_MAX < status.st_size <= COPIED_BYTES_MAX
         if (has_changed or may_change) and stated_bytes(os.pread(fd, HEADER_BYTES, 0)) == status.st_size:
             return True
         return locks.is_known_exclusive(fd, locks.SHARED) or writer_of(fd) is OpenState.PRESENT
@@ -159,12 +160,13 @@ class Databases:
     def _take(self, database: Database, old: Entry | None, urgent: bool, stop: Callable[[], bool]) -> Entry:
         path, status = database.path, database.status
         files = DatabaseFiles(os.path.join(self._access.root, path), opener=self._open)
-        mtime_ns = max((each.st_mtime_ns for each in files.stat().values()), default=status.st_mtime_ns)
+        found = [status, *files.stat().values()]
+        mtime_ns = max(each.st_mtime_ns for each in found if each.st_size or each is status)
         stamp = database.log_stamp or stamp_of(status)
         entry = Entry(path, stamp, "f", stat.S_IMODE(status.st_mode), mtime_ns, blake3().hexdigest())
         if not status.st_size:  # its first transaction is not committed yet
             return entry
-        if not _outwait(files, mtime_ns):
+        if not _outwait(files, max(each.st_mtime_ns for each in found)):
             entry = entry._replace(stamp=0)
         is_remote = network_file_system(Path(files.path)) is not None and not opened_here(Path(files.path))
         if is_remote or not locks.AVAILABLE:

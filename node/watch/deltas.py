@@ -44,7 +44,7 @@ def hashes_of(fd: int, size: int, earlier: Hashes | None) -> Hashes:
     if earlier is not None and earlier.page_bytes <= page_bytes * GROWTH_MAX <= earlier.page_bytes * GROWTH_MAX**2:
         page_bytes = earlier.page_bytes
     whole, pages = blake3(), bytearray()
-    for block in map(memoryview, blocks(fd, 0, size)):
+    for block in blocks(fd, 0, size):
         whole.update(block)
         for at in range(0, len(block), page_bytes):
             pages += blake3(block[at : at + page_bytes]).digest(HASH_BYTES)

@@ -8,6 +8,7 @@ The lag of a game runs from its commit until its bytes are in a synced file of b
   wal         WAL mode, for spore and for Litestream (`micromamba create -p DIR -c conda-forge litestream`)
   through     the time of `wait` after each commit
   delete      a rollback journal
+  truncate    a rollback journal that is kept, and a busy timeout, because the agent may have to lock the file
   reopen      WAL mode, closed after each game
   rate        commits per second at full speed, with and without agents
   many        the memory of a node with 64 live databases
@@ -167,7 +168,9 @@ def changed_bytes_per_game(folder):
 def spore(asked, mode="WAL", reopen=False):
     with agents() as (fleet, sent):
         create(fleet.nodes["a"].root / PATH, asked.mib, mode)
-        player = Player(fleet.nodes["a"].root / PATH, reopen)
+        player = Player(fleet.nodes["a"].root / PATH, reopen, timeout=60 * (mode == "TRUNCATE"))
+        if not reopen:
+            player.database.execute(f"PRAGMA journal_mode={mode}")
         protected(fleet, player)
         holders = [str(fleet.nodes[node].root / ".spore/versions") for node in "bc"]
         before = sent()
@@ -257,6 +260,7 @@ PARTS = {
     "wal": {"spore": spore, "litestream": litestream},
     "through": {"spore": through},
     "delete": {"spore": lambda asked: spore(asked, "DELETE")},
+    "truncate": {"spore": lambda asked: spore(asked, "TRUNCATE")},
     "reopen": {"spore": lambda asked: spore(asked, reopen=True)},
     "rate": {"spore": rate},
     "many": {"spore": many},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -14,9 +15,13 @@ from pathlib import Path
 
 from tests.support.agents import GENEROUS_SECONDS
 
-MODES = {"wal": "WAL", "reopened": "WAL", "journal": "DELETE", "switching": "WAL"}
+MODES = {
+    **{mode.lower(): mode for mode in ("WAL", "DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF")},
+    **{"reopened": "WAL", "switching": "WAL", "exclusive": "DELETE", "exclusive_wal": "WAL"},
+}
+UNRECOVERABLE = ("MEMORY", "OFF")  # a kill in a transaction damages the database itself, so it comes between two
 WRITER = """
-import os, random, sqlite3, sys, time, zlib
+import os, random, signal, sqlite3, sys, time, zlib
 path, oracle, mode, style, pause = sys.argv[1:]
 notes = os.open(oracle, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -49,10 +54,16 @@ def transaction(action):
     os.write(notes, b"committed %d\\n" % database.execute("SELECT number FROM state").fetchone())
 
 database = connect()
+if style == "exclusive_wal":
+    database.execute("PRAGMA locking_mode=EXCLUSIVE")
 database.execute(f"PRAGMA journal_mode={mode}")
 ACTIONS = {"play": 70, "update": 8, "delete": 4, "schema": 3, "rollback": 3, "huge": 1, "huge rollback": 1,
-           "checkpoint": 8, "vacuum": style != "growing", "switch": 2 * (style == "switching")}
+           "checkpoint": 8, "vacuum": style != "growing", "switch": 2 * (style == "switching"),
+           "lock": 15 * (style == "exclusive")}
+if mode == "OFF":  # where ROLLBACK is undefined
+    ACTIONS.update({"rollback": 0, "huge rollback": 0})
 while True:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     (action,) = random.choices(list(ACTIONS), list(ACTIONS.values()))
     if action == "checkpoint":
         how = random.choice(("PASSIVE", "FULL", "RESTART", "TRUNCATE"))
@@ -61,10 +72,16 @@ while True:
         database.execute("VACUUM")
     elif action == "switch":
         database.execute(f"PRAGMA journal_mode={random.choice(('WAL', 'DELETE', 'TRUNCATE', 'PERSIST'))}")
+    elif action == "lock":
+        database.execute("PRAGMA locking_mode=EXCLUSIVE")
+        for _ in range(random.randint(1, 4)):
+            transaction(random.choice(("play", "update", "delete", "rollback")))
+        database.executescript("PRAGMA locking_mode=NORMAL; SELECT * FROM state")
     else:
         transaction(action)
     if style == "reopened":
         database.close()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     time.sleep(random.random() * float(pause))
     if style == "reopened":
         database = connect()
@@ -76,6 +93,7 @@ class WrittenDatabase:
 
     def __init__(self, path: Path, folder: Path, style: str, mode: str, ballast_mib: int, pause: float) -> None:
         self.oracle = folder / f"{style}.states"
+        self._signal = signal.SIGTERM if mode in UNRECOVERABLE else signal.SIGKILL
         path.parent.mkdir(exist_ok=True)
         with closing(sqlite3.connect(folder / "new.db")) as database:
             database.executescript(
@@ -91,8 +109,8 @@ class WrittenDatabase:
         self.writer = subprocess.Popen(self.command)
 
     def kill_writer(self) -> None:
-        self.writer.kill()
-        assert self.writer.wait() == -9, "the writer never waits for a lock, so SQLITE_BUSY ends it"
+        self.writer.send_signal(self._signal)
+        assert self.writer.wait() == -self._signal, "the writer never waits for a lock, so SQLITE_BUSY ends it"
 
     def restart_writer(self) -> None:
         self.writer = subprocess.Popen(self.command)

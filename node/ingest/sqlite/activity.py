@@ -20,6 +20,7 @@ class Activity:
         self._logs = {name + suffix for suffix in SQLITE_LOGS}
         self._journal = f"{name}-journal"
         self._is_between_logs = False
+        self.is_journal_unused = False  # the database was not written since the last journal was created
         self._written, self._overflow = Mask.MODIFY, Mask.Q_OVERFLOW
         try:
             # Without the deletions between them, the kernel would merge the creations.
@@ -44,8 +45,10 @@ class Activity:
                 break
             if self._written in event.mask:
                 written, unlogged = True, unlogged or self._is_between_logs
+                self.is_journal_unused = False
             elif (name := str(event.name)) in self._logs and self._created in event.mask:
                 created, self._is_between_logs = created + 1, False
+                self.is_journal_unused |= name == self._journal
             elif name == self._journal or (name in self._logs and self._deleted in event.mask):
                 self._is_between_logs = True
         return True, True, EVENTS_MAX

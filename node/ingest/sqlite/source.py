@@ -218,7 +218,8 @@ class DatabaseSource:
             return False
         commits = (_counter_in(header) - self._counter) & WORD
         # A deleted journal may have been rolled back, and the one that exists now may have been used for a commit.
-        explained = 0 < commits == self._deleted and self._journal < 0 and not self._missed
+        is_unused = self._activity is not None and self._activity.is_journal_unused and not self._created
+        explained = 0 < commits == self._deleted and (self._journal < 0 or is_unused) and not self._missed
         if (self._written or commits) and (self._had_wal or not explained):
             self.gap = True
         self._deleted, self._had_wal = 0, False
