@@ -7,6 +7,7 @@ from mutant import Mutant
 LIVE = "Live databases"
 SOURCE, SEGMENTS = "-x tests/node/live/test_database_source.py", "-x tests/node/live/test_segments.py"
 USERS = "-x tests/node/live/test_other_users.py"
+MODES = "-x tests/node/live/test_journal_modes.py"
 
 LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -125,9 +126,33 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         LIVE,
         "overlooks a commit through a journal that still exists",
         "node/ingest/sqlite/source.py",
-        " and self._journal < 0 and",
-        " and",
+        " and (self._journal < 0 or is_unused)",
+        "",
         f"{SOURCE} -k rolled_back_journal",
+    ),
+    Mutant(
+        LIVE,
+        "overlooks a commit without a journal after a rollback",
+        "node/ingest/sqlite/source.py",
+        "self._missed |= unlogged",
+        "pass",
+        f"{MODES} -k without_one",
+    ),
+    Mutant(
+        LIVE,
+        "copies a locked database that has no journal",
+        "node/ingest/sqlite/offline_copy.py",
+        "_is_locked(files) and not _has_own_log(files, before)",
+        "False",
+        f"{MODES} -k own_journal",
+    ),
+    Mutant(
+        LIVE,
+        "trusts the times of a watched WAL during a commit",
+        "node/watch/databases.py",
+        "not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)",
+        "True",
+        "-x tests/node/watch/test_databases.py -k shared_memory",
     ),
     Mutant(
         LIVE,
@@ -135,7 +160,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         "node/ingest/sqlite/source.py",
         "ended.counter == (self._counter + self._deleted) & WORD",
         "True",
-        f"{SOURCE} -k later_transaction",
+        f"{MODES} -k later_transaction",
     ),
     Mutant(
         LIVE,

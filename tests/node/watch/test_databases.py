@@ -1,0 +1,204 @@
+"""Tests SQLite databases in a watched directory, with a real writer in another process."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.ingest.sqlite import locks
+from node.ingest.sqlite.unlocked_copy import FileSink
+from node.watch import databases
+from protocol.errors import Code
+from tests.node.live.test_database_source import CREATE, PLAY, TOUCH, fill
+from tests.support.live_files import Program, dump_of, program
+from tests.support.snapshots import Watched
+
+MODES = ("WAL", "DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF")
+SPILL = "PRAGMA cache_size=5; BEGIN; UPDATE games SET moves = randomblob(900)"
+NOBODY = 65534
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes the owners of files")
+
+
+class Bench:
+    def __init__(self, folder: Path, writer: Program, user: int = 0) -> None:
+        self.watched, self.back, self.writer, self.run = Watched(folder, user), folder / "back", writer, writer.run
+        self.path = writer.path = self.watched.top / "live.db"
+
+    def start(self, mode: str, rows: int = 300, locking: str = "NORMAL") -> None:
+        self.run(f"PRAGMA locking_mode={locking}; PRAGMA journal_mode={mode}; {CREATE}; {fill(rows)}")
+
+    def restored(self) -> str:
+        shutil.rmtree(self.back, ignore_errors=True)
+        self.watched.restore(self.back)
+        assert self.watched.paths() == {"live.db"}
+        with closing(sqlite3.connect(self.back / "live.db")) as copy:
+            copy.execute("PRAGMA journal_mode=DELETE")
+        return dump_of(self.back / "live.db")
+
+    def check(self) -> None:
+        assert not self.watched.snapshot().pending
+        assert self.restored() == self.run("dump")
+
+
+@pytest.fixture(scope="module")
+def writer() -> Iterator[Program]:
+    with program(Path()) as running:
+        yield running
+
+
+@pytest.fixture
+def bench(tmp_path: Path, writer: Program, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    monkeypatch.setattr(databases, "ATTEMPT_SECONDS", 0.05)
+    monkeypatch.setattr(databases, "LOCAL_QUIET_SECONDS", 0.02)
+    yield Bench(tmp_path, writer)
+    writer.run("close", None)
+
+
+@pytest.mark.parametrize("then", ["SELECT 1", "close"])
+@pytest.mark.parametrize("mode", MODES)
+def test_a_commit_is_safe_at_once_and_costs_its_pages(bench: Bench, mode: str, then: str) -> None:
+    bench.start(mode, rows=1_000)
+    bench.run(then)
+    bench.check()
+    for sql in (TOUCH.format(500), PLAY):
+        bench.run(f"PRAGMA journal_mode={mode}; {sql}")
+        bench.run(then)
+        bench.check()
+        assert 0 < bench.watched.added_bytes <= 8 * 4096
+    count = len(bench.watched.indexes)
+    bench.watched.snapshot()
+    assert len(bench.watched.indexes) == count
+
+
+@pytest.mark.parametrize("mode", ["WAL", "DELETE"])
+def test_a_closed_database_is_restored_byte_for_byte(bench: Bench, mode: str) -> None:
+    bench.start(mode)
+    bench.check()
+    bench.run(f"DELETE FROM games WHERE id > 200; VACUUM; {PLAY}")
+    bench.run("close")
+    for trailer in (b"", b"appended by another program"):
+        with bench.path.open("ab") as file:
+            file.write(trailer)
+        assert not bench.watched.snapshot().pending
+        bench.watched.restore(bench.back)
+        assert (bench.back / "live.db").read_bytes() == bench.path.read_bytes()
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_half_a_transaction_is_never_stored(bench: Bench, mode: str) -> None:
+    bench.run(f"PRAGMA journal_mode=PERSIST; {CREATE}; {fill(300)}")  # which leaves a journal that is not the writer's
+    bench.run("close")
+    bench.run(f"PRAGMA journal_mode={mode}")
+    before = bench.run("dump")
+    bench.check()
+    bench.run(SPILL)
+    pending = bench.watched.snapshot().pending
+    assert bool(pending) == (mode in ("MEMORY", "OFF"))
+    assert bench.restored() == before
+    bench.run("COMMIT")
+    bench.check()
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_database_in_exclusive_mode_is_copied_if_it_has_a_log(bench: Bench, mode: str) -> None:
+    bench.start(mode, locking="EXCLUSIVE")
+    if mode in ("MEMORY", "OFF"):
+        assert "has no journal" in bench.watched.snapshot().pending["live.db"]
+        bench.run("close")
+    bench.check()
+    bench.run(TOUCH.format(1))
+    bench.check()
+    assert bench.watched.added_bytes <= 8 * 4096
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_writer_that_never_pauses_is_not_blocked_and_the_delay_is_reported(bench: Bench, monkeypatch, mode) -> None:
+    bench.start(mode)
+    bench.run("PRAGMA wal_checkpoint(TRUNCATE)")
+    write = FileSink.block
+
+    def commit_first(*arguments) -> None:
+        bench.run(PLAY)  # raises SQLITE_BUSY if the reader has a lock
+        write(*arguments)
+
+    monkeypatch.setattr(FileSink, "block", commit_first)
+    why = bench.watched.snapshot().pending.get("live.db")
+    assert mode == "WAL" if why is None else (why.code, "no new copy for" in why) == (Code.FILE_CHANGING, True)
+    monkeypatch.setattr(FileSink, "block", write)
+    bench.check()
+
+
+def test_a_commit_that_only_shared_memory_completes_is_found(bench: Bench) -> None:
+    """The writer syncs its frames before the wal-index shows them, which can take longer than a snapshot."""
+    bench.start("WAL")
+    with open(f"{bench.path}-shm", "r+b", buffering=0) as index:
+        before = os.pread(index.fileno(), 96, 0)
+        bench.run(PLAY)
+        after = os.pread(index.fileno(), 96, 0)
+        os.pwrite(index.fileno(), before, 0)
+        assert locks.try_lock(index.fileno(), locks.WAL_WRITE)
+        bench.watched.snapshot()
+        os.pwrite(index.fileno(), after, 0)
+    bench.check()
+
+
+def test_the_content_of_lost_parts_is_stored_again(bench: Bench) -> None:
+    bench.start("WAL")
+    bench.check()
+    bench.run(PLAY)
+    bench.check()
+    bench.watched.snapshotter.lost |= set(bench.watched.listing.index.parts)
+    bench.watched.parts.clear()
+    bench.watched.snapshot()
+    bench.check()
+
+
+def test_no_file_of_the_directory_stays_open_and_an_idle_copy_is_freed(bench: Bench) -> None:
+    def opened() -> list[str]:
+        links = (os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
+        return [link for link in links if link.startswith(str(bench.back.parent))]
+
+    bench.start("WAL")
+    before = opened()
+    bench.check()
+    (copy,) = set(opened()) - set(before)
+    assert copy.endswith("(deleted)")
+    bench.watched.snapshotter.capture.live.clear()
+    bench.watched.snapshot()
+    assert opened() == before
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_database_of_another_host_is_copied_as_bytes(bench: Bench, monkeypatch, mode: str) -> None:
+    monkeypatch.setattr(databases, "network_file_system", lambda path: "nfs4")
+    monkeypatch.setattr(databases, "opened_here", lambda path: False)
+    monkeypatch.setattr(databases, "DatabaseSource", None)
+    bench.start(mode)
+    time.sleep(0.03)
+    bench.check()
+    before = bench.run("dump")
+    bench.run(SPILL)
+    time.sleep(0.03)
+    bench.watched.snapshot()
+    assert bench.restored() == before
+
+
+@needs_root
+@pytest.mark.parametrize("how", ["owner", "symlink"])
+def test_the_wal_of_another_user_is_not_read(tmp_path: Path, writer: Program, how: str) -> None:
+    bench = Bench(tmp_path, writer, NOBODY)
+    bench.start("WAL")
+    writer.crash()
+    for path in (bench.watched.top, bench.path, Path(f"{bench.path}-shm")):
+        os.chown(path, NOBODY, NOBODY)
+    if how == "symlink":
+        os.symlink(shutil.move(f"{bench.path}-wal", tmp_path), f"{bench.path}-wal")
+    assert "live.db" in bench.watched.snapshot().pending
+    assert not bench.watched.paths()
