@@ -10,24 +10,21 @@ import errno
 import os
 import stat
 import time
-import weakref
 from collections.abc import Callable, Collection
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from blake3 import blake3
 
-from node.ingest.pages import Outcome, PageReader
+from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks
+from node.ingest.sqlite.header import stated_bytes
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
 from node.ingest.sqlite.openers import opened_here
-from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, SnapshotError, SnapshotFailedError
-from node.ingest.sqlite.source import DatabaseSource, stated_bytes
-from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS, FileSink
+from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, SnapshotError
 from node.ingest.stability import is_database
-from node.live.tracker import UNASKED_SECONDS, VERIFY_SECONDS
 from node.watch import content, deltas
 from node.watch.access import FILE_FLAGS, Access
 from node.watch.deltas import Hashes
@@ -39,6 +36,9 @@ from storage.mounts import network_file_system
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 from storage.snapshots.entries import Entry, Extent
 from storage.snapshots.listing import Listing
+
+if TYPE_CHECKING:
+    from node.watch.database_copy import DatabaseCopy
 
 SECOND_NS = 10**9
 WHOLE_BYTES_MAX = 128 << 10  # a smaller database is packed whole, which costs less than a part of its own
@@ -63,31 +63,6 @@ class Database:
     path: str
     status: os.stat_result
     log_stamp: int
-
-
-class _Copy:
-    """A private copy of a database in a file without a name, which is freed with this object."""
-
-    def __init__(self, source: DatabaseSource, temp_file: Path) -> None:
-        self.fd = os.open(temp_file, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        weakref.finalize(self, os.close, self.fd)
-        temp_file.unlink()
-        self.source, self._sink = source, FileSink(self.fd)
-        self._reader, self._verified_at = PageReader(source, self._sink), time.monotonic()
-        self.hashes: Hashes | None = None  # of its content, if they are known
-
-    def update(self, seconds: float, stop: Callable[[], bool]) -> Outcome:
-        """Read the newest commit. No file of the directory stays open, so that it can be unmounted."""
-        if time.monotonic() - self._verified_at > VERIFY_SECONDS:
-            self.source.gap, self._verified_at = True, time.monotonic()
-        before = self._sink.writes, self._reader.size
-        with closing(self.source):
-            outcome = self._reader.read(seconds, stop)
-        if before != (self._sink.writes, self._reader.size):
-            self.hashes = None
-        if outcome is Outcome.DONE:
-            os.ftruncate(self.fd, self._reader.size)
-        return outcome
 
 
 class _Opener:
@@ -118,7 +93,7 @@ class Databases:
 
     def __init__(self, access: Access, listing: Listing, parts: Parts) -> None:
         self._access, self._listing, self._parts, self._open = access, listing, parts, _Opener(access)
-        self._copies: dict[str, _Copy] = {}
+        self._copies: dict[str, DatabaseCopy] = {}
         self._hashes: dict[str, list[Hashes]] = {}  # of the listed entry, and of one that may have replaced it
         self._first_seen: dict[str, tuple[int, int]] = {}  # the size and mtime
         self._troubles: dict[str, tuple[Reason, float]] = {}  # why the last attempt failed, and since when they do
@@ -171,11 +146,8 @@ class Databases:
         is_remote = network_file_system(Path(files.path)) is not None and not opened_here(Path(files.path))
         if is_remote or not locks.AVAILABLE:
             return self._take_files(files, entry, old, TICK_NS / SECOND_NS)
-        copy = self._copies.pop(path, None) or _Copy(
-            DatabaseSource(files.path, self._open), self._parts.blobstore.temp_file()
-        )
-        self._require_space(copy)
-        outcome = self._update(copy, ATTEMPT_SECONDS if urgent else UNASKED_SECONDS, stop)
+        copy = self._copies.pop(path, None) or self._new_copy(files.path)
+        outcome = copy.update(urgent, stop)
         if copy.source.size > WHOLE_BYTES_MAX:
             _remember(self._copies, path, copy, COPIES_MAX)
         if outcome is Outcome.OUTPACED:
@@ -185,19 +157,10 @@ class Databases:
         copy.hashes = copy.hashes or self._hash(copy.fd, old)
         return self._store(copy.fd, copy.hashes, entry, old)
 
-    def _require_space(self, copy: _Copy) -> None:
-        with closing(copy.source):
-            copy.source.poll()
-        size = max(copy.source.size, os.lstat(copy.source.path).st_size)
-        self._parts.blobstore.space.require_local(max(0, size - os.fstat(copy.fd).st_size))
+    def _new_copy(self, path: str) -> DatabaseCopy:
+        from node.watch.database_copy import DatabaseCopy  # numpy is not needed before the first live database
 
-    def _update(self, copy: _Copy, seconds: float, stop: Callable[[], bool]) -> Outcome:
-        try:
-            return copy.update(seconds, stop)
-        except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                raise
-            raise SnapshotFailedError("the agent's disk is full; free some space") from None
+        return DatabaseCopy(path, self._open, self._parts.blobstore)
 
     def _take_files(self, files: DatabaseFiles, entry: Entry, old: Entry | None, quiet_seconds: float) -> Entry:
         """Copy the files of a database that stays locked, or that another host may be writing, during a pause."""

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-import numpy as np
 from blake3 import blake3
 
 from node.watch.content import BLOCK_BYTES, blocks
@@ -78,11 +77,13 @@ def store(parts: Parts, fd: int, planned: Sequence[Extent]) -> tuple[Extent, ...
 
 def _unchanged(before: Hashes, after: Hashes) -> Iterator[tuple[int, int]]:
     """Yield the start and the end of each range of equal pages."""
-    length = min(len(before.pages), len(after.pages))
-    first, second = (np.frombuffer(each.pages, np.uint8, length).reshape(-1, HASH_BYTES) for each in (before, after))
-    edges = np.flatnonzero(np.diff((first == second).all(axis=1), prepend=False, append=False)).tolist()
-    for start, end in zip(edges[::2], edges[1::2], strict=True):
-        yield start * after.page_bytes, min(end * after.page_bytes, after.size)
+    old, new, start = before.pages, after.pages, 0
+    equal = (old[at : at + HASH_BYTES] == new[at : at + HASH_BYTES] for at in range(0, len(new), HASH_BYTES))
+    for is_equal, pages in groupby(equal):
+        end = min(after.size, start + len(list(pages)) * after.page_bytes)
+        if is_equal:
+            yield start, end
+        start = end
 
 
 def _overlaid(old: Sequence[Extent], unchanged: Iterator[tuple[int, int]], size: int) -> Iterator[Extent]:

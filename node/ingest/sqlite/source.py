@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.activity import Activity
-from node.ingest.sqlite.header import page_bytes_of
+from node.ingest.sqlite.header import page_bytes_of, stated_bytes
 from node.ingest.sqlite.snapshot import HEADER_BYTES, TICK_NS, NotADatabaseError, close_between_copies
 from node.ingest.sqlite.wal import WORD, Opener, WalFollower, is_at, open_file
 from storage.portable.sqlite_files import SQLITE_MAGIC
@@ -255,12 +255,6 @@ class _WalNews:
 
 def _counter_in(header: bytes) -> int:
     return int.from_bytes(header[journal.CHANGE_COUNTER])
-
-
-def stated_bytes(header: bytes) -> int:
-    """Return the size of a database according to its header, or 0 if that is not valid."""
-    is_valid = header[24:28] == header[92:96] and page_bytes_of(header) in PAGE_SIZES
-    return int.from_bytes(header[28:32]) * page_bytes_of(header) if is_valid else 0
 
 
 def _pages_in_use(header: bytes) -> int:

@@ -14,7 +14,7 @@ import pytest
 
 from node.ingest.sqlite import locks
 from node.ingest.sqlite.unlocked_copy import FileSink
-from node.watch import databases
+from node.watch import database_copy, databases
 from protocol.errors import Code
 from tests.node.live.test_database_source import CREATE, PLAY, TOUCH, fill
 from tests.support.live_files import Program, dump_of, program
@@ -55,7 +55,7 @@ def writer() -> Iterator[Program]:
 
 @pytest.fixture
 def bench(tmp_path: Path, writer: Program, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    monkeypatch.setattr(databases, "ATTEMPT_SECONDS", 0.05)
+    monkeypatch.setattr(database_copy, "ATTEMPT_SECONDS", 0.05)
     monkeypatch.setattr(databases, "LOCAL_QUIET_SECONDS", 0.02)
     yield Bench(tmp_path, writer)
     writer.run("close", None)
@@ -179,7 +179,7 @@ def test_no_file_of_the_directory_stays_open_and_an_idle_copy_is_freed(bench: Be
 def test_a_database_of_another_host_is_copied_as_bytes(bench: Bench, monkeypatch, mode: str) -> None:
     monkeypatch.setattr(databases, "network_file_system", lambda path: "nfs4")
     monkeypatch.setattr(databases, "opened_here", lambda path: False)
-    monkeypatch.setattr(databases, "DatabaseSource", None)
+    monkeypatch.setattr(database_copy, "DatabaseSource", None)
     bench.start(mode)
     time.sleep(0.03)
     bench.check()
