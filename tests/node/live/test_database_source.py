@@ -380,7 +380,7 @@ def test_a_file_that_shrinks_and_grows_again_between_two_stable_polls_is_reread(
 
     def vacuum_and_refill(block: int) -> None:
         bench.copy.on_block = lambda block: None
-        Path(f"{bench.path}-journal").touch()  # so that the source has the journal of VACUUM open
+        os.close(os.open(f"{bench.path}-journal", os.O_RDONLY | os.O_CREAT, 0o644))  # the source opens VACUUM's journal
         assert bench.copy.source.poll()
         bench.run(f"VACUUM; BEGIN EXCLUSIVE; {fill(100)}")
         assert not bench.copy.source.poll()
