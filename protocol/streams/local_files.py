@@ -13,6 +13,8 @@ from enum import Enum, auto
 from protocol.steps import is_behind, series_key, step_of
 
 _LATEST = re.compile(r"last|latest", re.IGNORECASE)
+_SOURCE_ENDINGS = (".py", ".sh", ".ipynb")
+_SETTINGS_ENDINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 
 
 class Choice(Enum):
@@ -89,10 +91,20 @@ def is_abandoned(local: Local, directory: Directory, snapshot: Snapshot) -> bool
     return all(write.changed_ns <= snapshot.taken_ns for write in local.writes)
 
 
+def is_users(local: Local, directory: Directory, snapshot: Snapshot) -> bool:
+    """Whether a file is the user's program or its settings, which the user corrects between attempts.
+
+    A machine's set-up may bring default settings, so those stay only in the directory that continues the snapshot.
+    """
+    if local.path.endswith(_SOURCE_ENDINGS):
+        return not is_abandoned(local, directory, snapshot)
+    return local.path.endswith(_SETTINGS_ENDINGS) and directory.continues
+
+
 def choose_file(local: Local, directory: Directory, snapshot: Snapshot) -> Choice:
     """Decide about anything that is not a checkpoint."""
     if local.is_listed:
-        return Choice.KEEP if is_own(local, directory) else Choice.SET_ASIDE
+        return Choice.KEEP if is_own(local, directory) or is_users(local, directory, snapshot) else Choice.SET_ASIDE
     if is_abandoned(local, directory, snapshot) and not snapshot.is_partial:
         return Choice.SET_ASIDE
     return Choice.KEEP

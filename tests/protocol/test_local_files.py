@@ -65,3 +65,14 @@ def test_a_file_that_the_snapshot_lacks_stays_unless_the_run_has_moved_on_withou
     assert [choose_file(left, each, SNAPSHOT) for each in (NEW, CONTINUING, SUPERSEDED)] == [KEEP, KEEP, ASIDE]
     assert choose_file(added, SUPERSEDED, SNAPSHOT) is KEEP
     assert choose_file(left, SUPERSEDED, replace(SNAPSHOT, is_partial=True)) is KEEP
+
+
+def test_the_users_corrections_of_the_program_and_its_settings_stay() -> None:
+    def choices(path: str, write: Write) -> list[Choice]:
+        local = Local(path, (write,), is_listed=True)
+        return [choose_file(local, each, SNAPSHOT) for each in (NEW, CONTINUING, SUPERSEDED)]
+
+    assert choices("src/train.py", AFTER) == [KEEP, KEEP, KEEP]
+    assert choices("src/train.py", DURING) == [KEEP, KEEP, ASIDE]
+    assert choices("config.yaml", AFTER) == [ASIDE, KEEP, ASIDE]
+    assert choices("state.json", AFTER) == [ASIDE, ASIDE, ASIDE]
