@@ -40,7 +40,7 @@ class Cause(StrEnum):
 _EXPLANATIONS: dict[str, str] = {
     Cause.STEP_FELL: "the step fell",
     Cause.NOT_RESUMED: "the command saved without reading the restored checkpoint",
-    Cause.UNOBSERVED: "the agent restarted before it had seen the command read the restored checkpoint",
+    Cause.UNOBSERVED: "the agent could not see whether the command read the restored checkpoint",
     Cause.SHRANK: "half of the data or all checkpoints disappeared",
     Cause.MOUNT_CHANGED: "the directory or a mount in it was replaced",
     Cause.STARTED_AGAIN: "the finished run started again",

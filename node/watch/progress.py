@@ -55,8 +55,11 @@ class Progress:
 
     @property
     def awaits_read(self) -> bool:
-        reads = self._reads
-        return self._is_unobserved or (reads is not None and not (reads.was_read or reads.is_blind))
+        return self._is_unobserved or (self._reads is not None and not self._reads.was_read)
+
+    def expect_unobserved(self) -> None:
+        """Note that the command has started before its reads could be watched."""
+        self._is_unobserved = True
 
     def before_update(self) -> dict[str, object]:
         """Return what `after_update` needs to tell the agent's reads from the command's."""
@@ -76,7 +79,8 @@ class Progress:
         """Return the regression that the next snapshot has, if its record will not show it."""
         changes, listing = self._changes, self._listing
         if self._has_trained() and self.awaits_read:
-            return Cause.UNOBSERVED if self._is_unobserved else Cause.NOT_RESUMED
+            is_certain = self._reads is not None and not self._reads.is_blind
+            return Cause.NOT_RESUMED if is_certain else Cause.UNOBSERVED
         if regressions.saved_lower_step(changes.earlier, listing.index.checkpoints):
             return Cause.STEP_FELL
         if (changes.replaced or listing.remounted) and self._has_edits():

@@ -98,7 +98,7 @@ class Watch:
         self._hints = {"": True}
         self._requests: list[_Request] = []
         self._wake, self._ended = asyncio.Event(), asyncio.Event()
-        self._stopping = self._has_events = False
+        self._stopping = self._has_events = self._missed_start = False
         self._retry_at = self._full_at = self._rested_at = 0.0
         self._prune_at, self._committed_at, self._allowed_at = math.inf, 0.0, 0.0
         self._reported = NO_REASON
@@ -138,7 +138,7 @@ class Watch:
         try:
             await asyncio.wait_for(request.done.wait(), seconds)
         except TimeoutError:
-            request.begins = False  # the command may have read it before the scan ends
+            request.begins, self._missed_start = False, True  # the command may read it before the scan ends
 
     async def stop(self, seconds: float) -> None:
         """End the watch, waiting a while for a running update. The stream stays."""
@@ -395,6 +395,9 @@ class Watch:
         if not (listing.changed or head is None or (before.partial and not update.partial)):
             self._progress.unchanged()
             return
+        if self._missed_start:
+            self._missed_start = False
+            self._progress.expect_unobserved()
         cause = self._progress.regression()
         if cause is not None:
             await self.pruner.protect(cause)
