@@ -138,7 +138,7 @@ class Guard:
     def _by_age(self, points: Sequence[Point]) -> list[Record]:
         """Return what the age rule keeps if no protection competes with it, and no snapshot stands for another."""
         by_time = sorted(points, key=lambda point: point.index.order, reverse=True)
-        aged = [*by_time[:1], *(point for point in by_time[1:] if keeps_by_age(point.index))]
+        aged = [*by_time[:1], *(point for point in by_time[1:] if keeps_by_age(point.index, by_time[0].index))]
         distinct = [Point(p.index, p.index.key, stamp_ms(p.index.hlc), p.progress) for p in aged]
         chosen = keeping.choose((), distinct, (), self._now_ms, self._durable.__contains__)
         return [each.index for each in chosen]

@@ -16,6 +16,7 @@ from protocol.streams import keeping, order, shrinking, upkeep, watch_retention
 from protocol.streams.keeping import Point, Rule
 from protocol.streams.save_history import SaveHistory
 from protocol.streams.save_order import run_of
+from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
 from protocol.streams.watch_retention import KEEP_LAST, WatchPolicy
 from protocol.values import Record, number_in
@@ -42,8 +43,13 @@ def is_about(hold: Hold, index: Record) -> bool:
     return is_same_epoch and (is_shared(index) or hold.position == position)
 
 
-def keeps_by_age(index: Record) -> bool:
-    """Each snapshot states this for itself, so a later one cannot end the history of earlier ones."""
+def keeps_by_age(index: Record, newest: Record) -> bool:
+    """Each snapshot states this for itself, so a later one cannot end the history of earlier ones.
+
+    The exception is a run's snapshot from before its first save, which its writer does not keep either.
+    """
+    if Summary.of(index).command and not watch_retention.keeps_by_age(index, newest):
+        return False
     return (number_in(index.meta, "keep_last") or KEEP_LAST) >= KEEP_LAST
 
 
