@@ -34,7 +34,8 @@ def shortage_of(view: StreamView, rotation: Rotation, history: Sequence[Record])
     """Return what keeps the first snapshot of a history from its copies, if that is a lack of space."""
     waiting = [view.backlog.open[r.key] for r in view.whole(history[0]) or () if r.key in view.backlog.open]
     stuck = [pending for pending in waiting if pending.own and not pending.asked]
-    if not stuck:
+    is_any_closed = any(not (row.accepting or row.excluded) for row in view.members.alive.values())
+    if not stuck or not (is_any_closed or any(pending.refused for pending in stuck)):
         return None
     stored = list({record.digest: record for index in history for record in view.whole(index) or ()}.values())
     largest = max(stuck, key=lambda pending: pending.record.size)
