@@ -90,8 +90,8 @@ LAYERS = {
 # The external modules that the core may import. None performs I/O. One module uses numpy, for sketches.
 PURE = {
     "__future__", "array", "bisect", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch",
-    "functools", "hashlib", "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata",
-    "zlib", "blake3", "numpy", "numpy.typing",
+    "functools", "hashlib", "heapq", "itertools", "json", "math", "operator", "random", "re", "struct", "typing",
+    "unicodedata", "zlib", "blake3", "numpy", "numpy.typing",
 }  # fmt: skip
 
 # Libraries that only the listed modules may import, so that all other modules use the project's own types.

@@ -220,7 +220,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "counts a database's free pages as data",
-        "node/ingest/sqlite/source.py",
+        "node/ingest/sqlite/header.py",
         "max(1, size - free_bytes)",
         "size",
         "tests/e2e/test_stream_history.py -k rows",
