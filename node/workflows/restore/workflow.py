@@ -6,7 +6,7 @@ import fcntl
 import os
 import shutil
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -17,7 +17,7 @@ from node.render.text import moment
 from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore.local import LocalData
 from node.workflows.restore.plan import Plan, Planner, rename_unfinished
-from node.workflows.restore.publication import Aside, backdate, private_folder, publish
+from node.workflows.restore.publication import Aside, backdate, private_folder, publish, writable
 from node.workflows.restore.source import Source
 from node.workflows.restore.staging import FOLDER_MODES, Staging
 from protocol.errors import Code, code_of
@@ -114,6 +114,7 @@ class _Job:
     warn: Callable[[str], None]
     root: str = ""
     lock: BinaryIO = field(init=False)
+    root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
 
     def _ask(self, request: str, **arguments: Any) -> Any:
         with Client(self.directory) as client:
@@ -144,6 +145,13 @@ class _Job:
         """Create and lock the staging directory. It stays after a failure if a later attempt can use it."""
         self.root = os.path.realpath(destination)
         os.makedirs(self.root, exist_ok=True)
+        with self.root_mode:
+            self.root_mode.enter_context(writable(self.root))  # an earlier restore may have made it read-only
+            with self._locked(destination):
+                yield
+
+    @contextmanager
+    def _locked(self, destination: Path) -> Iterator[None]:
         work = private_folder(self.root, RESTORING)
         with suppress(PermissionError):
             os.chmod(work, 0o711)  # noqa: S103 - an agent of another user looks for the file that stops its watch
@@ -214,6 +222,7 @@ class _Job:
             self.warn(f"a watch of {self.root} cannot continue {self.name}: {error}")
         self.lock.close()  # NFS cannot remove a directory that has an open file
         shutil.rmtree(work)
+        self.root_mode.close()
         if not plan.kept:
             with suppress(PermissionError):
                 os.chmod(self.root, listing.index.mode & FOLDER_MODES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import tempfile
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from node.ipc.errors import CommandError
 from node.watch import content
 from node.watch.checkpoints import checkpoints_in, newest_checkpoint
 from node.workflows.restore import set_aside_torn
@@ -191,3 +193,54 @@ def test_a_read_only_directory_is_set_aside() -> None:
         result = watched.restore(base / "back")
         assert contents(base / "back") == contents(watched.top)
         assert Path(result.aside, "frozen").stat().st_mode & 0o777 == 0o555
+
+
+def set_modes(top: Path, mode: int) -> None:
+    for folder, _, _ in os.walk(top):
+        os.chmod(folder, mode)
+
+
+@pytest.mark.parametrize("mode", [0o555, 0o755])
+@pytest.mark.parametrize("across_mounts", [False, True])
+def test_a_read_only_destination_is_restored_again(
+    mode: int, across_mounts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rename = os.rename
+
+    def rename_within_a_mount(source: str, target: str) -> None:
+        if (".spore-aside" in str(source)) != (".spore-aside" in str(target)):
+            raise OSError(errno.EXDEV, "another mount")
+        rename(source, target)
+
+    with without_privileges() as base:
+        watched, back = Watched(base), base / "back"
+        for path in ("part", "kept/part", "gone/deep/part"):
+            write(watched.top / path, "old")
+        set_modes(watched.top, 0o555)
+        watched.snapshot()
+        watched.restore(back)
+        set_modes(watched.top, 0o755)
+        shutil.rmtree(watched.top / "gone")
+        for path in ("part", "kept/part", "added/part"):
+            write(watched.top / path, "newer")
+        set_modes(watched.top, mode)
+        watched.snapshot()
+        if across_mounts:
+            monkeypatch.setattr(os, "rename", rename_within_a_mount)
+        assert sorted(watched.restore(back).set_aside) == ["gone", "kept/part", "part"]
+        assert contents(back) == contents(watched.top)
+        assert {path.stat().st_mode & 0o777 for path in (back, back / "kept", back / "added")} == {mode}
+
+
+def test_a_read_only_directory_keeps_its_mode_when_a_restore_is_refused_or_a_checkpoint_set_aside() -> None:
+    with without_privileges() as base:
+        watched, other = Watched(base), base / "other"
+        write(watched.top / "part")
+        watched.snapshot()
+        save_checkpoint(other / "run", 5, finish=False)
+        set_modes(other, 0o555)
+        with pytest.raises(CommandError, match="nothing in common"):
+            watched.restore(other)
+        assert os.listdir(other) == ["run"]
+        assert set_aside_torn(other) == ["run/checkpoint-5"]
+        assert {path.stat().st_mode & 0o777 for path in (other, other / "run")} == {0o555}
