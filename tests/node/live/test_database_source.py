@@ -23,6 +23,7 @@ from hypothesis import strategies as st
 
 from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks
+from node.ingest.sqlite.activity import Activity
 from node.ingest.sqlite.snapshot import snapshot_database
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import copy_unlocked
@@ -374,13 +375,21 @@ def test_a_whole_copy_without_locks_has_the_bytes_of_one_with_locks(bench: Bench
     assert (bench.folder / "unlocked").read_bytes() == (bench.folder / "locked").read_bytes()
 
 
-def test_a_file_that_shrinks_and_grows_again_between_two_stable_polls_is_reread(bench: Bench) -> None:
+def test_a_file_that_shrinks_and_grows_again_between_two_stable_polls_is_reread(bench: Bench, monkeypatch) -> None:
+    """SQLite truncates the file after it has deleted the journal. That alone causes a lap, so the test hides it."""
+
+    def without_unlogged(activity: Activity) -> tuple[bool, bool, int]:
+        written, _, created = since(activity)
+        return written, False, created
+
+    since = Activity.since
+    monkeypatch.setattr(Activity, "since", without_unlogged)
     bench.start("DELETE", 200)
     bench.run("DELETE FROM games WHERE id > 20")
 
     def vacuum_and_refill(block: int) -> None:
         bench.copy.on_block = lambda block: None
-        os.close(os.open(f"{bench.path}-journal", os.O_RDONLY | os.O_CREAT, 0o644))  # the source opens VACUUM's journal
+        Path(f"{bench.path}-journal").touch()  # so that the source has the journal of VACUUM open
         assert bench.copy.source.poll()
         bench.run(f"VACUUM; BEGIN EXCLUSIVE; {fill(100)}")
         assert not bench.copy.source.poll()
