@@ -39,10 +39,9 @@ class FileSet:
         return [name for name in names if name in self]
 
     def is_open(self, folder_fd: int) -> bool:
-        """Raises OSError."""
         try:
             fd = os.open(self.lock, FILE_FLAGS, dir_fd=folder_fd)
-        except FileNotFoundError:
+        except OSError:  # it is gone or a symlink, or reading it reports the error
             return False
         try:
             return writer_of(fd) is OpenState.PRESENT

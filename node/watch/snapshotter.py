@@ -319,7 +319,10 @@ class Snapshotter:
                 read = partial(self.capture.copy_as_it_is, fd, is_beside=is_beside)
                 batch.taken = self._read_each(changed, read)
             else:
-                batch.taken = self._read_each(changed, partial(self.capture.take, fd, checked=True))
+                stamps = {joined(folder, name): stamp for name, stamp in found.databases.items()}
+                batch.taken = self._read_each(
+                    changed, lambda path: self.capture.take(fd, path, stamps.get(path, 0), checked=True)
+                )
                 if files.is_open(fd) or files.state(fd) != before:
                     raise Deferred(CHANGING, 0.2)
         self._stage(batch)

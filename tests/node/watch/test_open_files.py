@@ -182,3 +182,9 @@ def test_a_wal_is_never_restored_beside_another_state_of_its_database(watched: W
         (watched.top / "data.duckdb.wal").unlink()
     assert not watched.snapshot().pending
     assert restored(watched) == {"data.duckdb": b"\x0012"}
+
+
+def test_a_symlink_beside_a_wal_is_listed(watched: Watched) -> None:
+    (watched.top / "data").symlink_to(write(watched.top / "data.wal").name)
+    assert not watched.snapshot().pending
+    assert watched.paths() == {"data", "data.wal"}
