@@ -26,6 +26,7 @@ from node.ingest.found import Found
 from node.ingest.inventory import InventoryTask
 from node.ingest.live import LiveStreams
 from node.ingest.preexisting import FACT, PreexistingFiles
+from node.ingest.rechecks import reveal_writes
 from node.ingest.scan import FileSeen
 from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import FileIdentity, has_log
@@ -170,7 +171,12 @@ class Ingestor:
             on_folder=self.folders.found,
             on_open=self.writing.set,
         )
+        self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         await self.watcher.start()
+
+    async def _recheck(self, path: str) -> None:
+        if await reveal_writes(self, path) and self.watcher is not None:
+            await self.watcher.look_at(path)
 
     async def stop(self) -> None:
         """Stop watching. The caller's final flush completes any running ingestion, or the exit abandons it."""

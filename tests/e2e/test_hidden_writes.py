@@ -87,6 +87,8 @@ def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyP
             path = written(fleet, "a", "runs/values", bytes(100))
             weights = save_checkpoint(path.parent, 1) / "model.safetensors"
             assert_replicated(fleet, path)
+            write_through_mapping(path)
+            holds(fleet, "b", "runs/values", path.read_bytes())
             fleet.kill("a")
             write_through_mapping(path)
             write_through_mapping(weights, weights.stat().st_size - 1)
