@@ -38,6 +38,7 @@ async def ingest_barrier(
     """
     if path and await ingestor.live.sync(path, until_seconds):  # write-through: no scan and no polling
         return ingestor.databases.troubles(path)
+    began = time.monotonic()
     behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
     try:
         async with asyncio.timeout_at(until_seconds):
@@ -45,7 +46,7 @@ async def ingest_barrier(
     except TimeoutError:
         behind = behind or {path or str(ingestor.root): NOT_COMPARED}
     else:
-        if any(revealed.values()):
+        if revealed or (ingestor.watcher is not None and ingestor.watcher.revealed_at >= began):  # also by others
             behind = await _not_ingested(ingestor, until_seconds, path, unfinished)
         behind |= {each: CHANGED for each, was_touched in revealed.items() if not was_touched}
     return behind | ingestor.databases.troubles(path)

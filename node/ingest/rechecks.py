@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 
 from node.ingest.context import IngestContext
 from node.ingest.open_logs import SOON_BYTES
 from node.ingest.sqlite.snapshot import close_between_copies
+from node.ingest.watcher import Watcher
 from protocol.errors import Code, Reason
 from protocol.names import OWN_FOLDER, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Place
@@ -39,10 +41,10 @@ async def reveal_writes(ingestor: IngestContext, path: str = "") -> dict[str, bo
     places = [place for each in logs if (place := _copy_of_log(ingestor, each)) is not None]
     if watcher.hides_writes and path:
         places += filter(None, map(ingestor.blobstore.place_at, (path, f"{path}/")))
-    changed = await asyncio.to_thread(_reveal, ingestor.blobstore, places) if places else {}
+    changed = await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, places) if places else {}
     after = ""
     while watcher.hides_writes and not path and (page := await ingestor.manifest.queries.places(after, PLACES_PAGE)):
-        changed |= await asyncio.to_thread(_reveal, ingestor.blobstore, page)
+        changed |= await asyncio.to_thread(_reveal, ingestor.blobstore, watcher, page)
         after = page[-1].path
     return changed
 
@@ -58,7 +60,7 @@ def _copy_of_log(ingestor: IngestContext, path: str) -> Place | None:
     return None if copy is None or copy.size != place.size else replace(place, digest=copy.digest)
 
 
-def _reveal(blobstore: BlobStore, places: Sequence[Place]) -> dict[str, bool]:
+def _reveal(blobstore: BlobStore, watcher: Watcher, places: Sequence[Place]) -> dict[str, bool]:
     changed = {}
     for place in places:
         if place.digest == NO_DIGEST or not place.size or place.path.startswith(f"{OWN_FOLDER}/"):
@@ -69,6 +71,7 @@ def _reveal(blobstore: BlobStore, places: Sequence[Place]) -> dict[str, bool]:
         except (OSError, StoreError):
             continue  # it was changed or deleted visibly, which a scan reports
         if path:
+            watcher.revealed_at = time.monotonic()
             changed[path] = _touch(blobstore, path)
     return changed
 

@@ -124,6 +124,7 @@ class Watcher:
         self.provenance = Provenance(time.time_ns())
         self.logs = GrowingLogs()
         self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
+        self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file there was closed by a writer
         self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
         self._watches = Watches(self._root, is_own_link)

@@ -32,7 +32,8 @@ def is_safe(fleet: LocalFleet, seconds: float = GENEROUS_SECONDS) -> bool:
 
 
 def assert_replicated(fleet: LocalFleet, path: Path) -> None:
-    assert is_safe(fleet)
+    verdict = fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)
+    assert verdict["safe"], str(verdict)
     holds(fleet, "b", str(path.relative_to(fleet.nodes["a"].root)), path.read_bytes())
 
 
