@@ -41,6 +41,8 @@ class Retirements:
             applies = retirement.author == record.origin
         else:
             applies = self._last_index(stream, epoch) <= retirement.through
+            if is_index(record.name) and number > retirement.through:
+                return False  # it voids the retirement on the nodes that have it, so every node must accept it
         return applies and not any(hold.keeps(number) for hold in self._active_holds(stream, epoch))
 
     def holds(self, stream: str, epoch: str = "") -> list[Hold]:

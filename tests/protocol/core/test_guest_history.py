@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from protocol.clock import HLC_MAX
-from protocol.composites import Position, index_name, part_name, position_of
+from protocol.composites import Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.holds import Cause, Hold
 from protocol.names import called
 from protocol.streams import deleting, holding, order, pruning
@@ -268,3 +268,13 @@ def test_a_member_releases_no_protection_in_favor_of_a_guests_steps() -> None:
         newest = run.save(step, keep_last=1)
         run.post([holding.declared(holding.protection(newest, Cause.SHRANK, run.alpha.now_ms))])
     assert WatchPolicy(run.view, STREAM, order.history_of(run.view, newest), 1).decisions() == []
+
+
+def test_a_node_without_an_epochs_records_accepts_the_index_that_voids_its_retirement() -> None:
+    """The nodes that have the index keep the epoch, so rejecting it would leave the manifests different forever."""
+    run, epoch = Run(), b"beta".hex().rjust(16, "0")
+    run.says("gpu1", retirement_name(STREAM, epoch), Retirement(pruning.NUMBERS, through=0).meta())
+    index = run.save(800, "beta")
+    run.stored(part_name(STREAM, Position(epoch, 0)), "beta")  # the next comparison of manifests delivers it again
+    run.settle()
+    assert run.view.whole(index) is not None
