@@ -102,7 +102,7 @@ class RunRules:
         self._floor: RunSnapshot | None = None  # no node may choose a snapshot from before this one
         self._floor_rank = 0
         self._deleted: list[RunSnapshot] = []  # the first snapshot of each deleted line
-        self._was_attacked = False
+        self.intruder = ""  # a hostile guest; it may write the current snapshot, and only its quota bounds its own
 
     def _now_ms(self) -> int:
         return self.oracle.schedule.now_ms + self.skipped_ms
@@ -128,7 +128,7 @@ class RunRules:
             return
         self.parts.reported_durable(index)
         snapshot = self.snapshots[index.name]
-        if self._is_deleted(snapshot):
+        if self._is_deleted(snapshot) or snapshot.attempt.node == self.intruder:
             return
         if snapshot.attempt.has_caught_up and snapshot.attempt.rank >= self._floor_rank:
             self._floor, self._floor_rank = snapshot, snapshot.attempt.rank
@@ -162,10 +162,6 @@ class RunRules:
             token = self.attempts[token].knew
         return token == earlier.token
 
-    def attacked(self) -> None:
-        """Note that a guest turns hostile. It may choose the current snapshot, and only its quota bounds its own."""
-        self._was_attacked = True
-
     def deleting(self, known: list[Record]) -> list[RunSnapshot]:
         """Note that a user deletes the lines of these snapshots. Returns what `undeleted` needs."""
         self.check()
@@ -188,14 +184,14 @@ class RunRules:
     def chose(self, node: NodeId, index: Record | None) -> None:
         """Check the snapshot that an up-to-date node would restore."""
         floor, chosen = self._floor, self.snapshots[index.name] if index else None
-        if floor is None or self._was_attacked or self._is_destroyed(floor) or self._is_deleted(floor):
+        if floor is None or self._is_destroyed(floor) or self._is_deleted(floor):
             return
         if chosen is not None and (chosen.content == floor.content or self._follows(chosen, floor)):
             return
         self.oracle.violation(f"{node} restores {chosen or 'nothing'}, and the run had reached {floor}")
 
     def _follows(self, chosen: RunSnapshot, floor: RunSnapshot) -> bool:
-        if chosen.attempt.rank > self._floor_rank:
+        if chosen.attempt.rank > self._floor_rank or chosen.attempt.node == self.intruder:
             return True
         return chosen.attempt.rank == self._floor_rank and floor in chosen.lineage()
 
@@ -246,9 +242,11 @@ class RunRules:
         listed = [each for each in self.snapshots.values() if self.oracle.disks[node].catalog.versions(each.name)]
         root = self.snapshots[current.name].root
         unheld = [each for each in listed if each not in self.wanted and each.root is root]
-        newest = {each.content.saves[-1] for each in unheld if each.content.saves}
-        has_guests = any(each.attempt.node not in self.oracle.fleet.hosts for each in self.snapshots.values())
-        bound = keep_last + EXTRA_MAX + GUEST_EXTRA_MAX * has_guests
-        if len(newest) <= bound or self._was_attacked:
+        honest = [each for each in unheld if each.attempt.node != self.intruder]
+        newest = {each.content.saves[-1] for each in honest if each.content.saves}
+        writers = {each.attempt.node for each in self.snapshots.values()}  # each guest has its own token
+        was_handed_over = len(writers) > 1 and not writers <= self.oracle.fleet.hosts.keys()
+        bound = keep_last + EXTRA_MAX + GUEST_EXTRA_MAX * was_handed_over
+        if len(newest) <= bound:
             return []
         return [f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {bound}"]

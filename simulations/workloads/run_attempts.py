@@ -117,7 +117,6 @@ class Attempt:
     def _destroy_history(self) -> Program:
         self.node.count_hit("run_attacked")
         self.space.attempt = None
-        self.rules.attacked()
         for _ in range(2):  # the second round answers what the members wrote after the first
             yield destructive_events(self.view, self.rules.stream, self.run.random)
             yield 2 * WAIT_MS

@@ -75,7 +75,7 @@ class Runs:
         if is_busy:
             self._continue_run()
         elif self._intruder is not None and not self._has_intruded:
-            self._has_intruded = True
+            self._has_intruded, self.rules.intruder = True, self._intruder.name
             self._launch(self._intruder, Plan(Start.CLEARS_DIRECTORY, self.random.randint(0, 7), End.DESTROYS_HISTORY))
 
     # --- attempts ---
