@@ -12,11 +12,11 @@ from protocol.holds import Cause, Hold
 from protocol.names import called
 from protocol.streams import deleting, holding, order, pruning
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import DAY_MS, HOUR_MS
+from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
 from protocol.streams.leases import LEASES, Lease, Result
 from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.trash import KEPT_MS
-from protocol.streams.watch_retention import WatchPolicy
+from protocol.streams.watch_retention import KEEP_LAST, WatchPolicy
 from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
 from tests.support.cores import record, takes
 from tests.support.histories import SCOPE, STREAM, Run
@@ -53,6 +53,19 @@ def test_the_retirements_of_an_honest_guest_are_committed_at_once() -> None:
         assert run.alpha.catalog.record(retirement.key) == retirement
         run.wait(20 * 60_000)
     assert {hold.author for hold in active(run)} == {"gpu1"}
+
+
+def test_members_add_only_the_aged_and_the_first_protected_snapshots_to_what_an_honest_guest_keeps() -> None:
+    run = Run()
+    for step in (1, 10, 1, 20, 1, 30, 1, 40, 1, 50, 1, 60, *range(1, 12)):
+        newest = run.save(step)
+        history = order.history_of(run.view, newest)
+        run.relays("gpu1", WatchPolicy(run.view, STREAM, history, 0).decisions())
+        run.retires(newest, WatchPolicy(run.view, STREAM, history, 0)(history))
+        run.settle()
+        assert len(run.steps()) <= KEEP_LAST + 2 * EXTRA_MAX + 1
+        run.wait(25 * 60_000)
+    assert run.steps() == [11, 10, 9, 8, 60, 50, 40, 30, 10, 1]
 
 
 def test_a_guest_that_prunes_by_count_loses_nothing_by_restarting_and_still_converges() -> None:
