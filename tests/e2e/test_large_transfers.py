@@ -87,10 +87,10 @@ def test_a_get_whose_version_is_pruned_returns_the_newer_one(tmp_path: Path) -> 
         for holder in "ac":
             fleet.ask(holder, "limit", rate="4 Mbit/s")
         for name in ("small", "large"):
-            save(name, name.encode())
+            save(name, name.encode().ljust(len(old[name]), b"\0"))  # a much smaller one would protect the old one
         for get in gets:
             get.result(GENEROUS_SECONDS)
-    back = [(tmp_path / f"back{number}/weights").read_bytes()[:10] for number in range(3)]
+    back = [(tmp_path / f"back{number}/weights").read_bytes().rstrip(b"\0")[:10] for number in range(3)]
     assert back == [b"large", b"large", b"small"]
     assert not list(tmp_path.glob(".back*"))
 
