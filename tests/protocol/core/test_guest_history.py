@@ -7,16 +7,16 @@ from dataclasses import replace
 import pytest
 
 from protocol.clock import HLC_MAX
-from protocol.composites import Position, index_name, part_name, position_of
+from protocol.composites import Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.holds import Cause, Hold
 from protocol.names import called
 from protocol.streams import deleting, holding, order, pruning
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import DAY_MS, HOUR_MS
+from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
 from protocol.streams.leases import LEASES, Lease, Result
 from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.trash import KEPT_MS
-from protocol.streams.watch_retention import WatchPolicy
+from protocol.streams.watch_retention import KEEP_LAST, WatchPolicy
 from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
 from tests.support.cores import record, takes
 from tests.support.histories import SCOPE, STREAM, Run
@@ -53,6 +53,19 @@ def test_the_retirements_of_an_honest_guest_are_committed_at_once() -> None:
         assert run.alpha.catalog.record(retirement.key) == retirement
         run.wait(20 * 60_000)
     assert {hold.author for hold in active(run)} == {"gpu1"}
+
+
+def test_members_add_only_the_aged_and_the_first_protected_snapshots_to_what_an_honest_guest_keeps() -> None:
+    run = Run()
+    for step in (1, 10, 1, 20, 1, 30, 1, 40, 1, 50, 1, 60, *range(1, 12)):
+        newest = run.save(step)
+        history = order.history_of(run.view, newest)
+        run.relays("gpu1", WatchPolicy(run.view, STREAM, history, 0).decisions())
+        run.retires(newest, WatchPolicy(run.view, STREAM, history, 0)(history))
+        run.settle()
+        assert len(run.steps()) <= KEEP_LAST + 2 * EXTRA_MAX + 1
+        run.wait(25 * 60_000)
+    assert run.steps() == [11, 10, 9, 8, 60, 50, 40, 30, 10, 1]
 
 
 def test_a_guest_that_prunes_by_count_loses_nothing_by_restarting_and_still_converges() -> None:
@@ -268,3 +281,13 @@ def test_a_member_releases_no_protection_in_favor_of_a_guests_steps() -> None:
         newest = run.save(step, keep_last=1)
         run.post([holding.declared(holding.protection(newest, Cause.SHRANK, run.alpha.now_ms))])
     assert WatchPolicy(run.view, STREAM, order.history_of(run.view, newest), 1).decisions() == []
+
+
+def test_a_node_without_an_epochs_records_accepts_the_index_that_voids_its_retirement() -> None:
+    """The nodes that have the index keep the epoch, so rejecting it would leave the manifests different forever."""
+    run, epoch = Run(), b"beta".hex().rjust(16, "0")
+    run.says("gpu1", retirement_name(STREAM, epoch), Retirement(pruning.NUMBERS, through=0).meta())
+    index = run.save(800, "beta")
+    run.stored(part_name(STREAM, Position(epoch, 0)), "beta")  # the next comparison of manifests delivers it again
+    run.settle()
+    assert run.view.whole(index) is not None
