@@ -20,7 +20,7 @@ FILES_MAX = 1_000  # of one checkpoint that are watched for reads
 
 @dataclass(slots=True)
 class _Changes:
-    """What has happened since the last snapshot."""
+    """The events since the last snapshot."""
 
     saved: bool = False
     replaced: bool = False  # the directory has another device or inode

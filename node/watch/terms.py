@@ -1,4 +1,4 @@
-"""What `spore run` states about an attempt before it watches the run's directory."""
+"""The terms that `spore run` states before an attempt watches the run's directory."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ class Plan:
 
 
 class Run(Protocol):
-    """What an attempt needs from the workload."""
+    """The services that an attempt needs from the workload."""
 
     rules: RunRules
     layout: Layout

@@ -1,6 +1,6 @@
 """The mistakes of trainers and their users. Each continues a run that has durable progress, on the given machines.
 
-A trainer that begins anew saves often enough to displace the good checkpoint from the last saves.
+A trainer that restarts from zero saves often enough to displace the good checkpoint from the last saves.
 """
 
 from __future__ import annotations

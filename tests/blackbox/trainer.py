@@ -72,7 +72,7 @@ class Trainer:
             file.write(f"step {self._step}\n")
 
     def clear(self) -> None:
-        """Run `rm -rf OUTPUT`, and begin anew."""
+        """Run `rm -rf OUTPUT`, and restart from zero."""
         shutil.rmtree(self._output)
         self._output.mkdir()
         self._step, self._rotation = 0, []

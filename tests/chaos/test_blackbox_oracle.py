@@ -193,7 +193,7 @@ def test_a_restored_directory_must_be_at_least_as_new_as_its_last_acknowledgemen
 
 @pytest.fixture
 def restarted() -> RunHistory:
-    """A run reached step 800, began anew, and exited 0 at step 9."""
+    """A run reached step 800, restarted from zero, and exited 0 at step 9."""
     history = RunHistory("run7")
     history.saved("good", 800)
     history.acknowledged("good")

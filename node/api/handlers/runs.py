@@ -44,7 +44,7 @@ class RunState(TypedDict):
 
 
 class RunNews(TypedDict):
-    """The response to `run_hold`: who took the run over, a preemption notice, and what the user must be told."""
+    """The response to `run_hold`: the node that took the run over, a preemption notice, and warnings."""
 
     taken_by: str
     deadline: float | None

@@ -1,4 +1,4 @@
-"""The history of a run in one core: what stays, for how long, and which snapshot is current."""
+"""The history of a run in one core: which snapshots stay, and which is current."""
 
 from dataclasses import replace
 from random import Random
