@@ -273,7 +273,7 @@ class NodeCore:
         if known and not private:
             self._restored(record, Rows(), kept)
             return
-        rows = Rows(() if known else (record,))
+        rows = Rows() if known else Rows((record,), self.acceptance.retractions_for(places))
 
         def done() -> None:
             self.publications.announce_if_intact(record.digest)  # the file may be lost, or be in a former store

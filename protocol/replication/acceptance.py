@@ -295,10 +295,18 @@ class Acceptance:
 
     def _replaced(self, put: Put) -> Place | None:
         """Return the manifest entry of the file that this put overwrote, if it was our only copy of other data."""
-        before = self.ctx.place(put.place.path) if put.place else None
-        if before is None or before.digest == put.digest:
+        return self._overwritten(put.place.path, put.digest) if put.place else None
+
+    def _overwritten(self, path: str, digest: Digest) -> Place | None:
+        before = self.ctx.place(path)
+        if before is None or before.digest == digest:
             return None
         return None if any(place.path != before.path for place in self.ctx.places(before.digest)) else before
+
+    def retractions_for(self, places: Iterable[Place]) -> tuple[Holding, ...]:
+        """Retract the copies that these files have overwritten. A crash can lose a put's commit and keep its entry."""
+        replaced = (self._overwritten(place.path, place.digest) for place in places)
+        return tuple(holding for each in replaced for holding in self._withdrawals(each))
 
     def _withdrawals(self, replaced: Place | None) -> tuple[Holding, ...]:
         """Retract this node's statement that it stores the overwritten data, if it made one."""

@@ -9,7 +9,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
 from protocol.values import NO_DIGEST, Presence, Rows, State
-from tests.support.cores import Bench, digest, fleet, holding, member, only, place, private, record, sent
+from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, sent
 
 NAME = "checkpoint/checkpoints/step-5"
 PATH = "checkpoints/step-5"
@@ -334,3 +334,11 @@ def test_a_version_with_one_remote_copy_is_not_lost() -> None:
     alpha.receipt("beta", made)
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
     assert [report.event for report in only(out, f.Report)] == []
+
+
+def test_a_put_that_is_replayed_after_a_crash_retracts_the_copy_that_it_overwrote():
+    old, new = record(NAME, 5), record(NAME, 6, "alpha", at_ms=NOW + 1)
+    alpha = Bench(boot=2).has(old, holding("alpha", 5), places=(place(PATH, 5),))
+    alpha.boot([f.Entry(new, f.Referenced(place(PATH, 6)))], new.hlc)
+    assert alpha.catalog.place(PATH).digest == new.digest
+    assert not alpha.core.ctx.holds(old.digest)
