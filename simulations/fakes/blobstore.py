@@ -149,8 +149,9 @@ class SimBlobStore:
         return bool(self._reserved)
 
     def has_space(self, size_bytes: int) -> bool:
-        """Whether a replica of this size fits below the cap."""
-        return self.store.used_bytes() + size_bytes <= self.cap_bytes()
+        """Whether a replica of this size fits below the cap and leaves `min_free_bytes`, as the agent requires."""
+        limit_bytes = min(self.cap_bytes(), self.store.capacity_bytes - self.routing.min_free_bytes)
+        return self.store.used_bytes() + size_bytes <= limit_bytes
 
     def _missing(self, record: Record) -> tuple[ChunkRange, ...]:
         staged = self.staged[record.digest]
