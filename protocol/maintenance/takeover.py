@@ -4,6 +4,7 @@ A copy counts while any node on its root is alive, but only its holder knows the
 *successor*, which is the first eligible live node in name order, therefore lists the private files of absent nodes. It
 records each under its existing path and announces the copy as its own. Nothing is linked, moved or copied, so this
 works on every file system, the owner finds its files when it returns, and dropping a version deletes the only file.
+A retired part stays for another day, because an owner that is only cut off may have reused it in a later snapshot.
 
 After a grace period, the successor also announces the published files that it has indexed, and retracts the copies for
 which it has no file, so that they stop counting.
@@ -16,7 +17,8 @@ from collections.abc import Iterable, Sequence
 from protocol.effects import Index, ListPrivate
 from protocol.events import Indexed, PrivateListed
 from protocol.gossip.members import FIRST_DIALS_MS
-from protocol.names import is_composite, is_folder_path, is_held, private_facts
+from protocol.names import is_composite, is_folder_path, is_held
+from protocol.replication.deletion import owner_of
 from protocol.transfers.publication import Publications
 from protocol.values import Batch, Digest, Holding, NodeId, Place, Record, Rows
 
@@ -120,7 +122,7 @@ class Takeover:
 
     def _is_abandoned(self, place: Place) -> bool:
         """Whether a file is an absent node's and not in our manifest. A name from before the sharing has no owner."""
-        owner = _owner_of(place)
+        owner = owner_of(place)
         is_theirs = owner in self._absent if owner else any(n in self._absent for n in self._holders(place.digest))
         return is_theirs and self.ctx.place(place.path) is None
 
@@ -219,15 +221,10 @@ class Takeover:
     def _hand_back(self, digest: Digest, owner: NodeId) -> None:
         """Stop holding a copy on behalf of `owner`, so that the owner may evict it again. No file is deleted."""
         places = self.ctx.places(digest)
-        borrowed = tuple(place for place in places if _owner_of(place) == owner)
+        borrowed = tuple(place for place in places if owner_of(place) == owner)
         if borrowed:
             self.publications.forget(borrowed, lambda: None)
         elif self._published.get(digest) == owner:
             del self._published[digest]
             if self.ctx.states(digest) and not any(place.private for place in places):
                 self._announce([self.ctx.holding(digest, False)])
-
-
-def _owner_of(place: Place) -> NodeId:
-    facts = private_facts(place.path.rstrip("/").rpartition("/")[2]) if place.private else None
-    return facts[1] if facts else ""

@@ -30,6 +30,7 @@ from protocol.names import (
     is_composite,
     is_folder_path,
     is_held,
+    private_facts,
     publication_path,
     publishable,
 )
@@ -42,6 +43,7 @@ from protocol.values import (
     STREAMED_MARK,
     Batch,
     Digest,
+    NodeId,
     Place,
     Record,
     RecordKey,
@@ -101,7 +103,8 @@ class Deletions:
             self.tell(rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             trash = tuple(record for record in live if not is_composite(record.name))
-            unlinked = self.unlink_unreferenced(removable, trash, [d for d in digests if d not in kept])
+            ours = [place for place in removable if trash or not self._is_borrowed(place)]
+            unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept])
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
 
@@ -156,6 +159,15 @@ class Deletions:
 
     def _is_referenced(self, digest: Digest) -> bool:
         return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
+
+    def _is_borrowed(self, place: Place) -> bool:
+        """Whether a file belongs to another node on our root, which may need it for a snapshot that we do not know.
+
+        That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day.
+        """
+        owner, members = owner_of(place), self.backlog.members
+        row = members.row(owner) if owner not in ("", self.ctx.node) else None
+        return row is not None and row.store == self.ctx.store and owner not in members.removed
 
     def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether deleting an artifact should also delete the user's original file.
@@ -318,3 +330,9 @@ def is_ours(place: Place) -> bool:
 def _written_after(tombstone: Record, place: Place) -> bool:
     """Whether a user wrote this file after its name was deleted."""
     return place.mtime_ns > stamp_ms(tombstone.hlc) * 1_000_000 and not tombstone.deletes(place.digest)
+
+
+def owner_of(place: Place) -> NodeId:
+    """Return the node that a private file's name mentions, or ""."""
+    facts = private_facts(place.path.rstrip("/").rpartition("/")[2]) if place.private else None
+    return facts[1] if facts else ""

@@ -42,7 +42,7 @@ def scan(bench):
     return bench.done(e.Scanned(1_000, *bench.catalog.scan(("", 0, ""), 100)))
 
 
-def test_a_part_is_taken_over_unread_and_is_deleted_when_it_is_retired():
+def test_a_part_is_taken_over_unread_and_is_deleted_a_day_after_it_is_retired():
     alpha = after_death(PART)
     assert not alpha.core.streams.is_reachable(PART.digest)
     assert only(listed(alpha, file_of(5)), f.Index) == []
@@ -50,7 +50,11 @@ def test_a_part_is_taken_over_unread_and_is_deleted_when_it_is_retired():
     assert alpha.core.streams.is_reachable(PART.digest)
     retirement = Retirement(1, Numbers(), through=9)
     alpha.told("gamma", record(retirement_name(STREAM, EPOCH), 0, "gamma", meta=retirement.meta()))
-    assert [p for unlink in only(alpha.tick(), f.Unlink) for p in unlink.places] == [file_of(5)]
+    assert [p for unlink in only(alpha.tick(), f.Unlink) for p in unlink.places] == []  # beta may have reused it
+    assert not alpha.core.ctx.states(PART.digest)
+    assert only(listed(alpha, file_of(5)), f.Unlink) == []
+    alpha.now_ms += UNRECORDED_MS
+    assert [unlink.places for unlink in only(listed(alpha, file_of(5)), f.Unlink)] == [(file_of(5),)]
 
 
 def test_a_truncated_part_and_the_file_of_another_node_are_not_taken_over():
