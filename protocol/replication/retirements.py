@@ -21,6 +21,7 @@ from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.values import Record
 
 KEPT_MS = 120 * 24 * 3600 * 1000  # like a tombstone, the retirement of a whole epoch outlives every certificate
+LINKS_MAX = 8  # retirements that outlive `KEPT_MS` to link a stream's writer to one old snapshot
 
 
 class Retirements:
@@ -104,10 +105,24 @@ class Retirements:
             return False
         if (hold := hold_of(record)) is not None:
             return not hold.is_active(self.ctx.now_ms)
-        if retired_epoch(record.name) is None:
+        if (found := retired_epoch(record.name)) is None:
             return False
         retirement = retirement_of(record)
-        return retirement is not None and not retirement.kept and (retirement.ended or retirement.through is not None)
+        if retirement is None or retirement.kept or not (retirement.ended or retirement.through is not None):
+            return False
+        return not self._leads_to_snapshot(found[0], retirement.after)
+
+    def _leads_to_snapshot(self, stream: str, after: Position | None) -> bool:
+        """Whether an epoch descends from a listed snapshot. A writer prunes only what it can trace its ancestry to."""
+        for _ in range(LINKS_MAX):
+            if after is None:
+                break
+            indexes = self.ctx.catalog.below(f"{INDEX_KIND}/{stream}/{after.epoch}", EPOCH_RECORDS_MAX)
+            if any(is_index(index.name) and position_of(index.name).number <= after.number for index in indexes):
+                return True
+            earlier = retirement_of(self.ctx.current(retirement_name(stream, after.epoch)))
+            after = earlier.after if earlier else None
+        return False
 
     def _last_index(self, stream: str, epoch: str) -> int:
         """Return the highest number among an epoch's committed indexes, or -1. Cached for the current event."""

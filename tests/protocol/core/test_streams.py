@@ -15,6 +15,7 @@ from protocol import messages as m
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.fleet import ExternalStorage, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
+from protocol.replication.retirements import KEPT_MS
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from tests.support.cores import (
@@ -478,3 +479,16 @@ def test_the_final_flush_reports_a_stream_as_one_artifact():
     alpha.replicate(*records)
     report = evacuation.farewell()
     assert (report.artifacts, {saved.artifacts for saved in report.saved}) == (1, {1})
+
+
+def test_an_old_retirement_stays_while_it_links_a_writer_to_a_snapshot():
+    """After months without power, the writer must still find the ancestors that it has yet to prune."""
+    first, second, third = (f"{number:016x}" for number in (1, 2, 3))
+    links = [
+        record(retirement_name(STREAM, epoch), 0, meta=Retirement(9, through=8, after=Position(before, 3)).meta())
+        for epoch, before in ((second, first), (third, second))
+    ]
+    for number, is_ancestor in ((3, True), (4, False)):
+        alpha = Bench().has(*links, record(index_name(STREAM, Position(first, number)), 5)).boot()
+        alpha.tick(KEPT_MS + 1_000)
+        assert [alpha.core.streams.retirements.covers(link) for link in links] == [not is_ancestor] * 2
