@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
 	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch mutants soak nightly bundle fleet-test \
-	fleet-test-short bench-race bench-live test-integration test-simulator clean
+	seeds seeds-short fleet-test-short bench-race bench-live test-integration test-simulator clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -155,6 +155,12 @@ soak: $(SYSTEM) $(TRAINERS) ## the long tests: 200 kills, 50 database versions, 
 
 nightly: $(DEV) ## simulate thousands of seeds and clusters of 1,000 and 10,000 nodes
 	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/tools/nightly.py"
+
+seeds: $(DEV) ## simulate 10,000 new seeds in all scenarios; run it again to continue
+	$(BIN)/python tests/tools/seeds.py
+
+seeds-short: $(DEV) ## the same for two minutes
+	$(BIN)/python tests/tools/seeds.py --seconds 120
 
 clean:           ## remove everything that the other targets created here
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks

@@ -24,10 +24,10 @@ from simulations import Case, run, run_case
 from simulations.shrink import shrink
 from simulations.world import gc_disabled
 from tests.benchmarks import bench_agreement, bench_simulated_shares, bench_swim
+from tests.tools.seeds import MAIN_SCENARIOS
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
-CHUNK = 20  # seeds per task
-MAIN_SCENARIOS = ("swarm", "safety", "streams", "shards", "runs")  # each runs all the seeds
+CHUNK = 20  # seeds per task; each main scenario runs all the seeds
 SCENARIOS = (
     "partition",
     "spot-storm",
