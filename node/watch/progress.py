@@ -73,7 +73,7 @@ class Progress:
         self._changes.replaced |= is_replaced
         if self._reads is not None:
             changed = {path for path, entry in entries.items() if self._listing.get(path) != entry}
-            self._reads.poll(ignored={*changed, *update.units, *update.pending})
+            self._reads.poll(ignored={*changed, *update.units, *update.pending, *update.opened})
 
     def regression(self) -> Cause | None:
         """Return the regression that the next snapshot has, if its record will not show it."""

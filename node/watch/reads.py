@@ -49,7 +49,7 @@ class Reads:
         return self._was_read or bool(self._opened - self._written)
 
     def poll(self, ignored: Collection[str] = ()) -> None:
-        """Take the queued events. The agent itself has opened the files of the `ignored` checkpoints since."""
+        """Take the queued events. The agent itself has opened the `ignored` files and checkpoints since."""
         from asyncinotify import Mask
 
         while self._inotify is not None and (event := self._inotify.sync_get()) is not None:
@@ -64,7 +64,7 @@ class Reads:
             elif event.mask & (Mask.CREATE | Mask.MOVED_TO):
                 self._was_read |= path in self._opened  # the command still has the previous file mapped
                 self._written.add(path)
-            elif self._files[path] in ignored:
+            elif path in ignored or self._files[path] in ignored:
                 continue
             elif event.mask & Mask.OPEN:
                 self._opened.add(path)

@@ -37,6 +37,7 @@ class Rechecks:
         self._access, self._listing = access, listing
         self.read_events: Callable[[], object] = lambda: None
         self.has_events = False  # inotify reports every close of a writer
+        self.opened: set[str] = set()  # by the last run
         self._suspects: set[str] = set()
         self._missed_events = True  # also while the agent was not running
 
@@ -50,6 +51,7 @@ class Rechecks:
     def run(self, is_full: bool, is_urgent: bool, stop: Callable[[], bool]) -> set[str]:
         """Mark the outdated entries, and return their directories. A full, urgent run misses none."""
         is_check = is_full and is_urgent
+        self.opened = set()
         found = set()
         for path in list(self._listing.index.open_files):
             if self._test(path, _may_be_outdated if is_check else _was_closed):
@@ -108,6 +110,7 @@ class Rechecks:
             status = os.lstat(name, dir_fd=folder_fd)
             if not stat.S_ISREG(status.st_mode) or (if_unchanged and stamp_of(status) != entry.stamp):
                 return False
+            self.opened.add(path)
             fd = os.open(name, FILE_FLAGS, dir_fd=folder_fd)
             try:
                 return test(fd, entry)

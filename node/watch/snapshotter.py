@@ -63,6 +63,7 @@ class Update:
     saved: bool = False  # the listing has a new checkpoint
     scan_seconds: float = 0.0
     units: set[str] = field(default_factory=set)  # the checkpoint directories that had changes
+    opened: set[str] = field(default_factory=set)  # files that were opened although they had no changes
 
     def defer(self, path: str, why: Reason, seconds: float) -> None:
         self.pending[path] = why
@@ -178,6 +179,7 @@ class Snapshotter:
     def _run(self, hints: Hints, only_for_checkpoints: bool) -> None:
         update, settings = self._update, self.capture.settings
         outdated = self.rechecks.run(hints.get("", False), settings.urgent, settings.stop)
+        update.opened |= self.rechecks.opened
         began = time.monotonic()
         changes = self.scanner.scan({**dict.fromkeys(outdated, False), **hints})
         self._unclosed = UnclosedFiles.read(self._access.root)
@@ -548,6 +550,7 @@ class Snapshotter:
                 with self._access.folder(folder) as fd:
                     for entry in entries:
                         self._check_time()
+                        self._update.opened.add(entry.path)
                         if (moved := self.capture.relocate(fd, entry, leaving)) is not None:
                             self._stage(_Batch([Taken(moved, is_moved=True)]))
             except OSError:
