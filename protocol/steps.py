@@ -94,6 +94,12 @@ def is_behind(path: str, other: str) -> bool:
     return is_comparable and ours != theirs and all(map(operator.le, ours, theirs))
 
 
+def is_same_step(path: str, other: str) -> bool:
+    """Whether two checkpoints have the same step, and the same epoch if both names state one."""
+    ours, theirs = _counts(path), _counts(other)
+    return bool(ours) and (ours == theirs if len(ours) == len(theirs) else ours[:1] == theirs[:1])
+
+
 def is_setting(path: str) -> bool:
     """Whether a file in a checkpoint's format is named like a run's settings, such as `args.pt`."""
     name = path.rpartition("/")[2].lower()

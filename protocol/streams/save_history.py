@@ -13,7 +13,7 @@ from protocol.clock import stamp_ms
 from protocol.events import Declare
 from protocol.holds import Cause, Hold
 from protocol.shares.saves import Save
-from protocol.steps import step_of
+from protocol.steps import is_behind, series_key, step_of
 from protocol.streams import holding, keeping
 from protocol.streams.keeping import Kept, Point, Protected, Rule
 from protocol.streams.save_order import by_series, run_of
@@ -21,8 +21,12 @@ from protocol.streams.view import StreamView
 from protocol.streams.watch_retention import KEEP_LAST
 
 
+def path_of(save: Save) -> str:
+    return save.name.removeprefix(f"{run_of(save.name)}/")
+
+
 def step_in(save: Save) -> int | None:
-    return step_of(save.name.removeprefix(f"{run_of(save.name)}/"))
+    return step_of(path_of(save))
 
 
 def checkpoint_of(save: Save) -> Hashable:
@@ -35,13 +39,19 @@ def cause_between(before: Save, after: Save) -> Cause | None:
     """Return the regression from one whole save of a series to the next, if there is one."""
     if after.rolled_back_ms:
         return Cause.ABANDONED
-    if (step_in(after) or 0) < (step_in(before) or 0):
+    if _step_fell(before, after):
         return Cause.STEP_FELL
     if after.terms.job != before.terms.job and after.stated_cause in (Cause.NOT_RESUMED, Cause.STARTED_AGAIN):
         return Cause(after.stated_cause)
     if 2 * after.size <= before.size and before.size:
         return Cause.SHRANK
     return None
+
+
+def _step_fell(before: Save, after: Save) -> bool:
+    if series_key(path_of(after)) == series_key(path_of(before)):
+        return is_behind(path_of(after), path_of(before))
+    return (step_in(after) or 0) < (step_in(before) or 0)  # retention also groups names that differ in a hash
 
 
 class SaveHistory:

@@ -19,7 +19,7 @@ from protocol.names import called
 from protocol.replication.series import series_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import GENERATION, GENERATION_MAX, WATCH_GENERATION, Save
-from protocol.steps import series_key, step_of
+from protocol.steps import is_behind, series_key
 from protocol.values import Record, State, number_in, text_in
 
 LOWEST_GENERATION = 1  # 0 means that a save states none
@@ -174,6 +174,4 @@ def is_abandoned(save: Save, rollback: Rollback) -> bool:
 
 def has_advanced(path: str, save_path: str) -> bool:
     """Whether a later attempt's plain checkpoint replaces a save, provided that it is no copy of that save."""
-    if series_key(path) != series_key(save_path):
-        return False
-    return (step_of(path) or 0) >= (step_of(save_path) or 0)
+    return series_key(path) == series_key(save_path) and not is_behind(path, save_path)

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from protocol.events import Declare
 from protocol.holds import Cause
 from protocol.shares.saves import Save
-from protocol.steps import series_key
+from protocol.steps import is_same_step, series_key
 from protocol.streams import holding, order, save_order
-from protocol.streams.save_history import checkpoint_of
+from protocol.streams.save_history import checkpoint_of, path_of, step_in
 from protocol.streams.save_order import ROLLBACK_SAVES_MAX, Rollback
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
@@ -42,7 +42,8 @@ def saves_with_id(view: StreamView, run: str, save_id: str) -> list[Save]:
         return []
     by_name = {meant.name: meant}
     for save in whole:
-        if checkpoint_of(save) == checkpoint_of(meant):
+        is_same_epoch = step_in(meant) is None or is_same_step(path_of(save), path_of(meant))
+        if checkpoint_of(save) == checkpoint_of(meant) and is_same_epoch:
             by_name.setdefault(save.name, save)
     return list(by_name.values())
 

@@ -28,7 +28,7 @@ from node.watch.checkpoints import checkpoints_in
 from node.workflows.restore.publication import Aside, private_folder
 from node.workflows.run.resume import BEST
 from protocol.errors import Code
-from protocol.steps import series_key, step_of
+from protocol.steps import is_behind, is_same_step, series_key, step_of
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Download, Needs, Row, clashes, needs_of
 from storage.snapshots.entries import RESTORING
@@ -59,10 +59,7 @@ def _is_last_resort(row: Row) -> bool:
 
 def _usable_steps(rows: Sequence[Row], without: Collection[str]) -> Iterator[list[Row]]:
     for row in sorted(rows, key=_is_last_resort):
-        step = step_of(row["path"])
-        alike = (
-            each for each in rows if step is not None and (each["job"], step_of(each["path"])) == (row["job"], step)
-        )
+        alike = (each for each in rows if each["job"] == row["job"] and is_same_step(each["path"], row["path"]))
         saves = list(({each["path"]: each for each in reversed(list(alike))} | {row["path"]: row}).values())
         if all(each["whole"] and each["available"] and each["id"] not in without for each in saves):
             yield [row, *(each for each in saves if each is not row)][:SAVES_MAX]
@@ -207,7 +204,7 @@ def later_than(folder: Path, path: str) -> list[str]:
     if step is None or not (folder / parent).is_dir():
         return []
     beside = (str(Path(parent, name)) for name in os.listdir(folder / parent))
-    return sorted(each for each in beside if series_key(each) == series_key(path) and (step_of(each) or 0) > step)
+    return sorted(each for each in beside if is_behind(path, each))
 
 
 def point_trackers(folder: Path, path: str) -> None:

@@ -21,7 +21,7 @@ from node.workflows.restore.source import Source
 from node.workflows.restore.staging import Staging
 from node.workflows.run.resume import BEST, LATEST
 from node.workflows.run.saves import later_than, point_trackers
-from protocol.steps import series_key, step_of
+from protocol.steps import is_same_step, newest_of, series_key, step_of
 from storage.snapshots.entries import RESTORING
 from storage.snapshots.listing import Listing
 
@@ -64,9 +64,10 @@ def newest_in(listing: Listing) -> list[str]:
     if not numbered:
         return sorted(saved, key=saved.__getitem__)
     series = series_key(max(numbered, key=saved.__getitem__))  # the steps of different series cannot be compared
-    newest = max((path for path in numbered if series_key(path) == series), key=lambda path: step_of(path) or 0)
+    newest = newest_of({path: saved[path] for path in numbered if series_key(path) == series})
+    assert newest is not None, "the series has a checkpoint"
     last = [path for path in saved if step_of(path) is None and LATEST.search(path.rpartition("/")[2])]
-    return [*last, *(path for path in numbered if step_of(path) == step_of(newest) and path != newest), newest]
+    return [*last, *(path for path in numbered if is_same_step(path, newest) and path != newest), newest]
 
 
 def copy_newest(source: Source, folder: Path, is_writer: bool, aside: Aside) -> None:
