@@ -99,7 +99,7 @@ class SaveHistory:
     def _point(self, save: Save) -> Point:
         head, step = save.records[-1], step_in(save)
         progress = (-1 if step is None else step, save.trained)
-        return Point(head, checkpoint_of(save), save.time_ms, progress)
+        return Point(head, checkpoint_of(save), save.time_ms, progress, save.trained)
 
     def _last_checkpoints(self) -> set[Hashable]:
         return {checkpoint_of(save) for saves in self._series for save in saves[: saves[0].terms.keep_last]}
