@@ -46,13 +46,21 @@ def suspects_among(view: StreamView, branches: Sequence[Record]) -> list[Suspect
 
 
 def surplus_among(view: StreamView, head: Record, branches: Sequence[Record], kept: Collection[Record]) -> list[Record]:
-    """Return the abandoned snapshots to retire. One without its copies stays while it is ahead: they may yet arrive."""
-    surplus = []
-    for index in branches:
-        may_arrive = not view.was_replicated(index) and progress_of(index) > progress_of(head)
-        if index not in kept and not may_arrive:
-            surplus.append(index)
-    return surplus
+    """Return the abandoned snapshots to retire."""
+    awaited = _awaited_among(view, head, branches)
+    return [index for index in branches if index not in kept and index not in awaited]
+
+
+def _awaited_among(view: StreamView, head: Record, branches: Sequence[Record]) -> list[Record]:
+    """Return the snapshots that are ahead of `head` and stay because their copies may yet arrive.
+
+    On full holders they never do, so only these stay: the furthest, the furthest that can be assembled, and each that
+    has more copies than all further ones.
+    """
+    ahead = [index for index in branches if not view.was_replicated(index) and progress_of(index) > progress_of(head)]
+    ahead.sort(key=progress_of, reverse=True)
+    available = list(filter(view.is_available, ahead))
+    return [*ahead[:1], *available[:1], *(ahead[at] for at in view.best_replicated(ahead))]
 
 
 def tidy(view: StreamView, stream: str) -> list[Declare]:

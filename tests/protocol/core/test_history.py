@@ -19,6 +19,7 @@ from protocol.streams.watch_retention import KEEP_LAST, Suspect, WatchPolicy
 from protocol.streams.writer import EpochWriter
 from tests.protocol.core.test_streams import STREAM, Writing
 from tests.support.cores import digest, record
+from tests.support.cores import holding as held_by
 
 
 class Run(Writing):
@@ -239,6 +240,16 @@ def test_after_a_rollback_the_run_continues_there_and_the_abandoned_end_is_prote
     later = run.train(810, 820)
     assert order.snapshots_of(run.view, STREAM)[0] == later
     assert (run.steps(), run.reason(bad).hold.cause) == ([30, 800, 820], Cause.ABANDONED)
+
+
+def test_of_an_abandoned_end_that_never_gets_its_copies_the_furthest_and_the_best_copied_snapshots_stay():
+    run = Run()
+    good = run.train(10)
+    *earlier, furthest = (run.train(step, durable=False) for step in (20, 30, 40))
+    assert upkeep.surplus_among(run.view, good, [furthest, *earlier], ()) == earlier
+    for part in run.view.whole(earlier[0]):
+        run.bench.told("gamma", held_by("gamma", part.size - 1_000, seq=part.hlc + 1))
+    assert upkeep.surplus_among(run.view, good, [furthest, *earlier], ()) == earlier[1:]
 
 
 def test_the_result_outranks_a_copy_that_was_watched_meanwhile_but_not_an_older_release_that_continues_it():
