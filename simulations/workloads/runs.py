@@ -33,6 +33,7 @@ CUT_MS = (8_000, 18_000)
 OFF_MS = (500, 8_000)
 LONG_MS = 20_000  # a shorter simulation would end before the others replace a writer that is cut off
 LEFTOVER_POLL_MS = 1_000
+RELISTING_MS = 3_000  # a skip makes the guests' periodic listing due, which is not the traffic of an idle cluster
 SMALL_SAVE_BYTES = 300_000
 
 
@@ -52,7 +53,7 @@ class Runs:
         self.attempts: list[Attempt] = []
         self._spaces = {node.name: Workspace() for node in self.nodes}
         self._leftovers: dict[NodeId, int] = {}  # the life of each agent that watches an exited attempt's directory
-        self._aged = False
+        self._aged_ms = 0
         self._tidied_ms = 0
 
     def schedule(self) -> None:
@@ -187,8 +188,8 @@ class Runs:
             return [f"the attempt on {busy[0]} has not ended"]
         if self.users.is_waiting() or (self._intruder is not None and not self._has_intruded):
             return ["a user has not finished"]
-        if not self._aged:
-            self._aged = True
+        if not self._aged_ms:
+            self._aged_ms = self.env.schedule.now_ms
             self._check_choices(living)
             latest_ms = max(node.clock_ms() for node in self.nodes)
             for node in self.nodes:  # while the clocks differ, protections end at different times
@@ -202,6 +203,8 @@ class Runs:
             self._tidy(self.random.choice(up_to_date))
         if not up_to_date or self.env.schedule.now_ms - self._tidied_ms <= LEFTOVER_POLL_MS:
             return ["the run's history is still being pruned"]
+        if self.options.guests and self.env.schedule.now_ms - self._aged_ms < RELISTING_MS:
+            return ["the guests are listing their scope"]
         problems = [
             problem for node in living for problem in self.rules.parts.garbage(node.name, node.disk, node.clock_ms())
         ]
