@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Callable, NamedTuple  # noqa: UP035 - mirrors allow only top-level modules
 
 SQLITE_MAGIC = b"SQLite format 3\0"  # the first bytes of every database (sqlite.org/fileformat2.html, 1.3.1)
 SQLITE_LOGS = ("-wal", "-journal")  # `-shm` is only an index of the WAL
