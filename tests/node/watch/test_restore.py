@@ -67,14 +67,17 @@ def test_newer_local_work_stays_and_torn_checkpoints_do_not(watched: Watched) ->
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_only_the_files_of_an_attempt_beat_the_snapshot_whatever_their_times(watched: Watched, hours: int) -> None:
     top, when = watched.top, time.time() + hours * 3600
+    write(top / "state.json", "of the snapshot")
+    watched.snapshot()
     with watched.attempt():
         os.utime(write(top / "table/new.parquet", "by the attempt"), (when, when))
     time.sleep(0.02)  # file times are coarse
-    os.utime(write(top / "config/a.yaml", "by the set-up"), (when, when))
+    os.utime(write(top / "state.json", "by the set-up"), (when, when))
+    os.utime(write(top / "config/a.yaml", "corrected by the user"), (when, when))
     write(top / "checkpoint-5/model.safetensors", safetensors(b"the base model"))
     result = watched.restore(top, keep_newer=True)
-    assert sorted(result.set_aside) == ["checkpoint-5/model.safetensors", "config/a.yaml"]
-    assert result.kept == ["table/new.parquet"]
+    assert sorted(result.set_aside) == ["checkpoint-5/model.safetensors", "state.json"]
+    assert sorted(result.kept) == ["config/a.yaml", "table/new.parquet"]
 
 
 def test_a_new_machine_keeps_its_inputs_and_open_log_and_resumes_from_the_run(watched: Watched, tmp_path: Path) -> None:
