@@ -12,7 +12,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable, NamedTuple  # noqa: UP035 - mirrors allow only top-level modules
+from typing import Callable, NamedTuple
 
 SQLITE_MAGIC = b"SQLite format 3\0"  # the first bytes of every database (sqlite.org/fileformat2.html, 1.3.1)
 SQLITE_LOGS = ("-wal", "-journal")  # `-shm` is only an index of the WAL
