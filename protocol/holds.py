@@ -33,6 +33,7 @@ class Cause(StrEnum):
     STARTED_AGAIN = "started_again"
     NAME_TAKEN = "name_taken"
     ABANDONED = "abandoned"
+    ROLLED_BACK = "rolled_back"
     HANDED_OVER = "handed_over"  # no sign of a mistake, so it is not announced and does not count against the bound
     DELETED = "deleted"
 
@@ -46,6 +47,7 @@ _EXPLANATIONS: dict[str, str] = {
     Cause.STARTED_AGAIN: "the finished run started again",
     Cause.NAME_TAKEN: "another directory or writer took the name",
     Cause.ABANDONED: "the run continued from an earlier snapshot",
+    Cause.ROLLED_BACK: "a user went back to it",
     Cause.HANDED_OVER: "a guest continued the run",
     Cause.DELETED: "a guest deleted the run",
 }

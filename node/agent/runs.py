@@ -23,7 +23,7 @@ from node.ipc.runs import INTERRUPTED, RUNNING, SEAT, STOPPED
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import CatchUp, Declare
 from protocol.fleet import RESERVED_KIND
-from protocol.streams import leases, order
+from protocol.streams import holding, leases, order
 from protocol.streams.leases import LEASES, Lease, Result
 from protocol.values import Hlc, NodeId, Record, text_in
 
@@ -256,6 +256,8 @@ class RunLeases:
             await self.end(run, token, STOPPED, -1)
             message = f"{run} was not rolled back, because too few nodes answer; see `spore peers`"
             raise ApiError(message, code=Code.PEER_UNREACHABLE)
+        if index is not None:
+            await self._declare(holding.before_rollback(index, self._context.now_ms()))
         for event in for_saves():
             await self._declare(event)
         self.tenures[run].final = index

@@ -100,6 +100,8 @@ class RunUsers:
             known = tenure.lease()
             if has_caught_up and (yield from tenure.acquire(True)):
                 attempt = self.rules.began(tenure.token, node.name, bool(tenure.term), known.token if known else "")
+                if tenure.term:
+                    accepted((yield [holding.before_rollback(index, node.clock_ms())]))
                 yield from tenure.end(index if tenure.term else None)
                 if tenure.term and not tenure.taken_by():
                     node.count_hit("run_rolled_back")

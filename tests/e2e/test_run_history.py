@@ -140,6 +140,7 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(flee
 
     assert machine.spore(*shlex.split(command)[1:]) == 0, machine.said()
     assert step_in(machine.outputs) == 8
+    assert "a user went back to it" in listed(machine, "zero")[0]["kept"]
     assert "begins at 8\n" in train(machine, "zero", 1, resume=True)
     log = (machine.data / "agent.log").read_text()
     assert "snapshot_protected" in log
