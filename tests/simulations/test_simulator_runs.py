@@ -63,10 +63,10 @@ def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
         for node in world.nodes.values():
             records = node.disk.catalog.tables.records.values()
             of_snapshots = sum(is_composite(record.name) for record in records)
-            print(
-                node.store.used_bytes() / SAVE_BYTES, of_snapshots, len(records), len(node.disk.catalog.tables.holdings)
-            )
-            assert node.store.used_bytes() < (saves_max + 1) * SAVE_BYTES
+            # A crash can leave a spooled file without a record. The blob store's sweep of those is not simulated.
+            orphans = [file.size for path, file in node.store.files.items() if node.disk.catalog.place(path) is None]
+            assert len(orphans) < node.disk.boots
+            assert node.store.used_bytes() - sum(orphans) < (saves_max + 1) * SAVE_BYTES
             assert of_snapshots <= 4 * saves_max
             # Each attempt leaves its epoch's retirement and its protections, until they expire after four months.
             assert len(records) - of_snapshots <= 10 + 3 * world.env.bites["run_started"]
