@@ -38,6 +38,7 @@ ANSWER_HERE_SECONDS, ANSWER_ALIVE_SECONDS, ANSWER_DOWN_SECONDS = 3.0, 15.0, 1.0
 SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 PROBE_SECONDS_MAX = 1.0  # between requests for the peers' sketches
 CONCLUDE_SECONDS = 0.5  # to hear of a later attempt, before the last snapshot of this one is called safe
+CONCLUDE_GUEST_SECONDS = 3.0  # more for a guest that has no answer yet; its link may be slow
 ANNOUNCE_SECONDS = 5.0  # for the peers to hear of a new term
 STRAGGLERS_SECONDS = 2.0  # for the remaining peers once enough have answered; a destroyed one never does
 
@@ -145,15 +146,28 @@ class RunLeases:
         if lease is None or (tenure is None and run not in self._expiries):
             return NO_REASON  # a plain watch, or another host's
         tenure = self.tenures.setdefault(run, Tenure(text_in(lease.meta, "token"), 0))  # the agent has restarted
-        await self._catch_up(CONCLUDE_SECONDS, CONCLUDE_SECONDS / 2)
+        is_informed = await self._hear_of_successor()
         lease = self.lease(run) or lease
         if text_in(lease.meta, "token") != tenure.token:
             return Reason(Code.CONFLICT, f"{lease.origin} has taken over the run")
         if leases.is_outnumbered(*self._count()) and not tenure.forced:
             why = "most persistent nodes cannot be reached, so another machine may have taken over the run"
             return Reason(Code.PEER_UNREACHABLE, why)
+        if not (is_informed or tenure.forced):
+            return Reason(Code.PEER_UNREACHABLE, "no member answers, so another machine may have taken over the run")
         tenure.final = final
         return NO_REASON
+
+    async def _hear_of_successor(self) -> bool:
+        """Catch up briefly. Returns False on a guest that no member has answered, even after a longer wait."""
+        core, since_ms = self._context.core, self._context.now_ms()
+        for seconds in (CONCLUDE_SECONDS, CONCLUDE_GUEST_SECONDS):
+            await self._catch_up(seconds, CONCLUDE_SECONDS / 2)
+            if not leases.is_hearsay(core.ctx, core.anti_entropy.level_with(since_ms)):
+                return True
+            if leases.is_outnumbered(*self._count()):
+                break
+        return False
 
     async def acquire(self, run: str, token: str) -> None:
         """Take a run's lease, unless its writer proves to be alive. Raises ApiError."""

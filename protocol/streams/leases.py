@@ -120,6 +120,11 @@ def is_outnumbered(present: int, absent: int) -> bool:
     return absent > present
 
 
+def is_hearsay(ctx: Context, answered: Collection[NodeId]) -> bool:
+    """Whether this node is a guest that no member has answered. It probes nobody, so its count may be outdated."""
+    return ctx.scope is not None and not answered
+
+
 def written(ctx: Context, run: str, lease: Lease, starts_term: bool = False) -> Declare:
     """Return the event that writes a lease."""
     return Declare(0, LEASES + run, lease.meta(), next_stamp(ctx, run, starts_term))

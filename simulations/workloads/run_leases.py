@@ -12,7 +12,7 @@ from simulations.workloads.programs import Program, Step, accepted
 
 RUNNING, ENDED = "running", "ended"  # the states in which an attempt ends make no difference to the next one
 POLL_MS = 200
-STRAGGLERS_MS, CONCLUDE_MS, ANNOUNCE_MS = 2_000, 500, 5_000
+STRAGGLERS_MS, CONCLUDE_MS, CONCLUDE_GUEST_MS, ANNOUNCE_MS = 2_000, 500, 3_000, 5_000
 ANSWER_HERE_MS, ANSWER_ALIVE_MS, ANSWER_DOWN_MS = 3_000, 15_000, 1_000
 
 
@@ -100,8 +100,18 @@ class Tenure:
 
     def conclude(self) -> Step[bool]:
         """Whether the attempt may call its durable snapshot safe, because no other attempt can have replaced it."""
-        yield from self.catch_up(CONCLUDE_MS, CONCLUDE_MS // 2)
-        return not self.taken_by() and not leases.is_outnumbered(*self.count())
+        is_informed = yield from self._hear_of_successor()
+        return is_informed and not self.taken_by() and not leases.is_outnumbered(*self.count())
+
+    def _hear_of_successor(self) -> Step[bool]:
+        core, since_ms = self.node.core, self.node.clock_ms()
+        for patience_ms in (CONCLUDE_MS, CONCLUDE_GUEST_MS):
+            yield from self.catch_up(patience_ms, CONCLUDE_MS // 2)
+            if not leases.is_hearsay(core.ctx, core.anti_entropy.level_with(since_ms)):
+                return True
+            if leases.is_outnumbered(*self.count()):
+                break
+        return False
 
     def end(self, final: Record | None) -> Program:
         """Release the lease, and make `final` the run's current snapshot."""
