@@ -106,8 +106,12 @@ def count_silent(members: Membership, nodes: Iterable[NodeId], answered: Collect
 
 
 def may_start_term(present: int, absent: int, silent: int) -> bool:
-    """Whether a majority of the persistent nodes is in contact. The `silent` ones are among those `present`."""
-    return not is_outnumbered(present - silent, absent + silent)
+    """Whether a majority of the persistent nodes, if there are any, is in contact.
+
+    The `silent` ones are among those `present`. Half is too few, because the other half could start a term as well.
+    """
+    missing = absent + silent
+    return not missing or missing < present - silent
 
 
 def started(run: str, lease: Lease) -> Declare:

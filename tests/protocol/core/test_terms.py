@@ -26,3 +26,15 @@ def test_peers_that_seem_alive_and_do_not_answer_are_no_majority():
     members, peers = Bench().boot().connect("beta", "gamma", "delta").core.members, ("beta", "gamma", "delta")
     assert leases.may_start_term(3, 0, leases.count_silent(members, peers, {"beta", "gamma"}))
     assert not leases.may_start_term(3, 0, leases.count_silent(members, peers, {"beta"}))
+
+
+def test_neither_half_of_an_evenly_split_cluster_starts_a_term():
+    members, peers = Bench().boot().connect("beta", "gamma", "delta").core.members, ("beta", "gamma", "delta")
+    assert not leases.may_start_term(4, 0, leases.count_silent(members, peers, {"beta"}))
+    assert leases.may_start_term(4, 0, leases.count_silent(members, peers, {"beta", "gamma"}))
+    assert not leases.may_start_term(2, 2, 0)
+
+
+def test_a_cluster_with_one_persistent_node_or_none_starts_a_term():
+    assert leases.may_start_term(1, 0, 0)
+    assert leases.may_start_term(0, 0, 0)
