@@ -82,6 +82,16 @@ class Custody:
         elif len(postponed) < POSTPONED_MAX:
             postponed[record.name] = Postponed(access, record, self.ctx.now_ms, self.ctx.now_ms + SETTLE_MS)
 
+    def on_forbidden(self, record: Record) -> None:
+        """Undo a refused deletion. The guest would repeat it until the snapshots of the other writers have expired."""
+        stream, stated = deleted_stream(record.name), Deletion.of(record)
+        if not stream or stated is None or stated.undone or not self._is_newest(record):
+            return
+        undone = Deletion.of(self.ctx.current(record.name)) or Deletion(stream, undone=1)
+        if undone.undone:  # a deletion that is in force stays
+            self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
+            self._post([Declare(0, record.name, undone.meta())])
+
     def on_upload(self, access: Access, record: Record) -> None:
         """Protect the last snapshot of a member or another token when a guest adds one to its run."""
         if not is_index(record.name) or record.kind != WATCH_KIND:

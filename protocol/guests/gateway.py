@@ -198,6 +198,8 @@ class Gateway:
     def _takes_without_upload(self, guest: Guest, access: Access, record: Record) -> bool:
         if why := self._forbidden(access, record):
             self._report(guest, why)
+            if why == stream_records.refusal(self.custody.view, access, record):  # its origin, scope and time are valid
+                self.custody.on_forbidden(record)
             return False
         if record.state is State.DELETED or record.kind == RESERVED_KIND:
             fits = record.digest == NO_DIGEST and not record.size

@@ -275,6 +275,21 @@ def test_a_guest_cannot_delete_the_run_of_a_member() -> None:
     assert run.steps() == [800]
 
 
+def test_a_refused_deletion_is_undone_so_that_it_cannot_take_effect_later() -> None:
+    """Found by `runs --seed 300648`: the guest repeated it once the member's snapshots had expired."""
+    run = Run()
+    run.save(800, "beta")
+    (event,) = deleting.delete(run.view, STREAM, ())
+    refused = run.says("gpu1", event.name, event.meta)
+    run.settle()
+    current = run.view.ctx.current(event.name)
+    assert current is not None
+    assert current.order > refused.order
+    assert ("undone", 1) in current.meta
+    run.post(deleting.delete(run.view, STREAM, ()))
+    assert run.steps() == []
+
+
 def test_a_member_releases_no_protection_in_favor_of_a_guests_steps() -> None:
     run = Run()
     for step in (800, 801, 802, 803, 804):
