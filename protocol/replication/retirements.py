@@ -16,9 +16,9 @@ from protocol.composites import (
     retirement_of,
 )
 from protocol.context import Context
-from protocol.holds import HELD, HOLDS_MAX, Hold, held_snapshot, hold_of
-from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
-from protocol.values import Record
+from protocol.holds import HELD, HOLDS_MAX, Cause, Hold, held_snapshot, hold_of
+from protocol.names import INDEX_KIND, PART_KIND, RESERVED_KIND, called, is_composite
+from protocol.values import Record, text_in
 
 KEPT_MS = 120 * 24 * 3600 * 1000  # like a tombstone, the retirement of a whole epoch outlives every certificate
 LINKS_MAX = 8  # retirements that outlive `KEPT_MS` to link a stream's writer to one old snapshot
@@ -55,11 +55,25 @@ class Retirements:
         names = dict.fromkeys(record.name for record in self.ctx.catalog.below(f"{HELD}/{prefix}", HOLDS_MAX))
         return list(filter(None, (hold_of(self.ctx.current(name)) for name in names)))
 
+    def is_in_force(self, hold: Hold) -> bool:
+        """Whether a hold keeps its snapshot."""
+        return hold.is_active(self.ctx.now_ms) or self.saves_result(hold)
+
+    def saves_result(self, hold: Hold) -> bool:
+        """Whether a protection keeps a run's result from a retirement that crossed the rollback. Time cannot end it."""
+        if hold.cause != Cause.ROLLED_BACK or hold.released:
+            return False
+        lease = self.ctx.current(f"{RESERVED_KIND}/runs/{hold.stream}")
+        if lease is None or text_in(lease.meta, "snapshot") != str(hold.position):
+            return False
+        retirement = retirement_of(self.ctx.current(retirement_name(hold.stream, hold.position.epoch)))
+        return retirement is not None and retirement.lists(hold.position.number)
+
     def _active_holds(self, stream: str, epoch: str) -> list[Hold]:
         """Return the holds that keep snapshots of an epoch. Cached for the current event."""
         key = (stream, epoch, self.ctx.now_ms, self.ctx.last_durable)
         if self._held is None or self._held[0] != key:
-            self._held = key, [hold for hold in self.holds(stream, epoch) if hold.is_active(self.ctx.now_ms)]
+            self._held = key, [hold for hold in self.holds(stream, epoch) if self.is_in_force(hold)]
         return self._held[1]
 
     def has_dropped_parts(self, index: Record) -> bool:
@@ -104,7 +118,7 @@ class Retirements:
         if self.ctx.now_ms - stamp_ms(record.hlc) <= KEPT_MS:
             return False
         if (hold := hold_of(record)) is not None:
-            return not hold.is_active(self.ctx.now_ms)
+            return not self.is_in_force(hold)
         if (found := retired_epoch(record.name)) is None:
             return False
         retirement = retirement_of(record)

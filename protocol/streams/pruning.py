@@ -141,6 +141,16 @@ def _conditional(stream: str, epoch: Epoch, below: int, kept: Numbers, ended: bo
     return declaration(stream, epoch, Retirement(below, kept, through, ended or before.ended))
 
 
+def reinstate_result(view: StreamView, stream: str, epoch: Epoch) -> list[Declare]:
+    """Correct a retirement that lists the target of a rollback, which then no longer depends on its protection."""
+    before = epoch.retirement
+    if before is None or not epoch.indexes or not any(map(view.retirements.saves_result, epoch.holds)):
+        return []
+    kept = Numbers.union([before.kept, held_numbers(epoch)]).below(before.below).widened(KEPT_CHARACTERS_MAX)
+    through = max([before.through or 0, *epoch.indexes])
+    return [Declare(0, retirement_name(stream, epoch.name), replace(before, kept=kept, through=through).meta())]
+
+
 def retire_save(stream: str, epoch: str, is_replaced: bool = False) -> Declare:
     """Retire all shares of a save, including those that are still to come. `ended` says that newer saves exist."""
     return Declare(0, retirement_name(stream, epoch), Retirement(NUMBERS, through=NUMBERS, ended=is_replaced).meta())

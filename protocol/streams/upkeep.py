@@ -76,6 +76,8 @@ def tidy(view: StreamView, stream: str) -> list[Declare]:
     epochs = view.epochs(stream).values()
     if any(epoch.records and pruning.idle_ms(view, epoch) <= pruning.GRACE_MS for epoch in epochs):
         return []
+    if corrections := [event for epoch in epochs for event in pruning.reinstate_result(view, stream, epoch)]:
+        return corrections
     if not view.is_durable(head):
         return []
     history = order.history_of(view, head)

@@ -143,7 +143,7 @@ class StreamView:
             if found is not None and found[0] == stream:
                 epochs.setdefault(found[1], Epoch(found[1])).retirement = retirement_of(self.ctx.current(record.name))
         for hold in self.retirements.holds(stream):
-            if hold.position.epoch in epochs and hold.is_active(self.ctx.now_ms):
+            if hold.position.epoch in epochs and self.retirements.is_in_force(hold):
                 epochs[hold.position.epoch].holds.append(hold)
         return epochs
 

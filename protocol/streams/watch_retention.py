@@ -76,7 +76,11 @@ class WatchPolicy:
     def decisions(self) -> list[Declare]:
         """Return the events that record new protections and release surplus ones. Post them before pruning."""
         kept = self.explain(self._history)
-        return keeping.changes(releasable(self._view, self.protected, kept), kept)
+        protected = [each for each in self.protected if not self._saves_current(each)]
+        return keeping.changes(releasable(self._view, protected, kept), kept)
+
+    def _saves_current(self, protected: Protected) -> bool:
+        return protected.point.index in self._current and self._view.retirements.saves_result(protected.hold)
 
     def _is_durable(self, index: Record) -> bool:
         if index.name not in self._durable:
@@ -86,7 +90,7 @@ class WatchPolicy:
     def _snapshots(self, is_meant: Callable[[Hold], bool]) -> Iterator[tuple[Record, Hold]]:
         for hold in filter(is_meant, self._holds):
             index = self._view.at(self._stream, hold.position)
-            if hold.is_active(self._now_ms) and index is not None:
+            if self._view.retirements.is_in_force(hold) and index is not None:
                 yield index, hold
 
     def _held(self) -> list[Kept]:
