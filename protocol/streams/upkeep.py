@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from protocol.composites import position_of
 from protocol.events import Declare
 from protocol.holds import Cause
-from protocol.streams import order, pruning
+from protocol.streams import holding, order, pruning
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
 from protocol.streams.watch_retention import Suspect, WatchPolicy, progress_of
@@ -76,10 +76,14 @@ def tidy(view: StreamView, stream: str) -> list[Declare]:
     epochs = view.epochs(stream).values()
     if any(epoch.records and pruning.idle_ms(view, epoch) <= pruning.GRACE_MS for epoch in epochs):
         return []
-    if corrections := [event for epoch in epochs for event in pruning.reinstate_result(view, stream, epoch)]:
-        return corrections
+    targets = [(epoch, hold) for epoch in epochs for hold in epoch.holds if view.retirements.saves_result(hold)]
+    for epoch, hold in targets:
+        if hold.position == position_of(head.name):
+            return pruning.reinstate_result(view, stream, epoch)
     if not view.is_durable(head):
         return []
+    if superseded := [hold for _, hold in targets if not hold.is_active(view.ctx.now_ms)]:
+        return [holding.released(hold) for hold in superseded]  # the lease states a result until an attempt ends
     history = order.history_of(view, head)
     branches = abandoned(view, stream, history)
     policy = WatchPolicy(view, stream, history, Summary.of(head).keep_last, suspects_among(view, branches))

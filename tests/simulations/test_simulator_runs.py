@@ -80,3 +80,7 @@ def test_a_guest_that_no_member_answers_does_not_end_a_run_that_was_rolled_back(
 
 def test_the_target_of_a_rollback_outlives_its_protection_although_a_cut_off_guest_retired_it() -> None:
     assert run("runs", seed=300683).violations == ()
+
+
+def test_the_target_of_a_rollback_is_retired_once_the_run_has_gone_on() -> None:
+    assert run("runs", seed=400026).violations == ()
