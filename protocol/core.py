@@ -41,6 +41,7 @@ from protocol.maintenance.sweep import Sweep
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import Deletions
+from protocol.replication.inheritance import inherited_with
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
@@ -306,6 +307,9 @@ class NodeCore:
     def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
         self._tell(rows)
         self._enqueue_again(record, kept)
+        for part in inherited_with(self.ctx, record):
+            if not self.retention.beyond(part):
+                self._enqueue_again(part, kept=True)
         self.retention.restored(record)
         self.acceptance.restored(record)
 

@@ -18,6 +18,7 @@ from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.replication.retirements import KEPT_MS
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
+from protocol.values import Batch
 from tests.support.cores import (
     NAMES,
     NOW,
@@ -358,6 +359,26 @@ def test_an_heir_prunes_its_ancestor_only_after_the_holders_acknowledge_the_inhe
         bench.has_already(peer, inherited)
     alpha.apply(alpha.writer.prune(newest(1)))
     assert alpha.contents() == [2, 103]
+
+
+@pytest.mark.parametrize("logged", ["index", "same content"])
+def test_after_a_restart_the_holders_must_still_acknowledge_an_inherited_part(logged):
+    before, parent = after_beta()
+    alpha = Writing(before, parent)
+    index = alpha.commit(103, 2)
+    inherited = alpha.view.whole(index)[0]
+    entries = {
+        "index": f.Entry(index, f.PrivateCopy(private(103))),
+        "same content": f.Entry(record(part_name("watch/other", Position(THEIRS, 0)), 2, "alpha"), f.Inline(b"2")),
+    }
+    bench = Bench()
+    bench.catalog.apply([Batch(rows) for rows in before.catalog.rows_pages(1_000)])
+    bench.boot([entries[logged]]).connect("gamma", "delta").tick()
+    assert sorted(offered_to(bench, inherited)) == ["delta", "gamma"]
+    assert bench.core.backlog.receipts(inherited) == {}
+    for peer in ("gamma", "delta"):
+        bench.has_already(peer, inherited)
+    assert inherited.key not in bench.core.backlog.open
 
 
 def test_an_heir_leaves_later_snapshots_and_the_epoch_of_a_live_writer_alone():
