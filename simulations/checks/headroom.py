@@ -18,6 +18,9 @@ class TrainerDisk:
     deleted: set[Digest] = field(default_factory=set)  # the files that the trainer has deleted or replaced
 
     def may_give_up(self, place: Place, free_bytes: int) -> bool:
-        """Whether the trainer has deleted this file, and the rest of its next save would not fit, with a margin."""
-        needed_bytes = self.save_bytes - self.written_bytes + self.save_bytes // MARGIN_SHARE
-        return place.private and place.digest in self.deleted and free_bytes < needed_bytes
+        """Whether the trainer has deleted this file, and needs its space."""
+        return place.private and place.digest in self.deleted and self.lacks_space(free_bytes)
+
+    def lacks_space(self, free_bytes: int) -> bool:
+        """Whether the rest of the next save would not fit, with a margin."""
+        return free_bytes < self.save_bytes - self.written_bytes + self.save_bytes // MARGIN_SHARE

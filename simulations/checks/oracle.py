@@ -386,12 +386,22 @@ class Oracle(retention.History):
             return
         is_users_file = isinstance(self.disks[node].wal[record.key].source, Referenced)
         was_changed = record.digest in self.stores[node].by_user
-        was_rotated = node in self.trainers and record.digest in self.trainers[node].deleted  # see `_is_given_up`
-        broken = (is_users_file and was_changed) or was_rotated or self.lost_with_root(node, record.digest)
+        is_given_up = self._may_release_for_space(node, record.digest)
+        broken = (is_users_file and was_changed) or is_given_up or self.lost_with_root(node, record.digest)
         needed = retention.copies_kept(self, record) if was_changed else self.needed(record)
         if self.kept(record) < needed and not self.superseded(record) and not broken:
             have = f"{self.kept(record)} of {needed} required remote copies"
             self.violation(f"{node} released {record.name} from its WAL with {have}")
+
+    def _may_release_for_space(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a trainer has deleted this content and needs its space, or `_is_given_up` has checked its unlink."""
+        trainer = self.trainers.get(node)
+        if trainer is None or digest not in trainer.deleted:
+            return False
+        return trainer.lacks_space(self._trainers_free_bytes(node)) or not self.stores[node].holds(digest)
+
+    def _trainers_free_bytes(self, node: NodeId) -> int:
+        return self.stores[node].free_bytes() - self.fleet.routing.min_free_bytes
 
     def lost_with_root(self, node: NodeId, digest: Digest) -> bool:
         """Whether a node had this content in a store that is lost, and does not have it now."""
@@ -453,7 +463,7 @@ class Oracle(retention.History):
         records = self.required(place.digest)
         if any(record.origin != node or self.copies(record) >= self.needed(record) for record in records):
             return False
-        return trainer.may_give_up(place, self.stores[node].free_bytes() - self.fleet.routing.min_free_bytes)
+        return trainer.may_give_up(place, self._trainers_free_bytes(node))
 
     def _was_spare(self, node: NodeId, place: Place) -> bool:
         """Whether a private file was a second copy until a user changed the first, which the manifest still lists."""
