@@ -349,8 +349,7 @@ class _Process:
         """Log the unreplicated artifacts and exit. Runs on a timer thread if the shutdown deadline is about to pass."""
         if self.telling.acquire(timeout=TELL_SECONDS) and not self.told:
             with contextlib.suppress(Exception):  # the event loop changes the core concurrently
-                unsafe = tuple(pending.record for pending in self.agent.core.backlog.own_open())
-                self._tell(Exit(unsafe, self.agent.core.evacuation.farewell()), self.last.verdict())
+                self._tell(self.agent.core.shutdown.exit_report(), self.last.verdict())
         self._end_now()
 
     def _end_now(self) -> None:

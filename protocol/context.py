@@ -186,18 +186,9 @@ class Context:
         """Whether any commit up to this sequence number is in flight."""
         return bool(self._started) and self._started[0].seq <= upto
 
-    @property
-    def has_unlogged_puts(self) -> bool:
-        """Whether a put's WAL entry is still being written. The backlog does not list such an artifact yet."""
-        return bool(self._logging)
-
     def unlogged_records(self) -> list[Record]:
-        """Return the versions whose WAL entries are in flight."""
+        """Return the versions whose WAL entries are still being written. The backlog has not opened them yet."""
         return list(self._logging.values())
-
-    def accepted_now(self) -> list[Digest]:
-        """Return the digests whose WAL entries are in flight."""
-        return [record.digest for record in self._logging.values()]
 
     def durable(self, upto: int, refused: bool = False) -> None:
         """Complete all commits up to `upto`: remove their rows from the overlay and run their callbacks in order.

@@ -571,7 +571,7 @@ class NodeCore:
             self.eviction.on_topology_change()
             self._replan()
         if self.members.twin is not None:
-            self.shutdown.exit()
+            self.shutdown.exit_now()
 
     def _on_message(self, event: e.Received) -> None:
         """Dispatch a message, unless its sender has said goodbye or its session has ended."""

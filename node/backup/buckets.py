@@ -122,8 +122,8 @@ class Buckets:
     async def recorded(self, seconds: float) -> bool:
         """Wait until newly ingested versions are in the manifest, which backups read. Return False on a timeout."""
         ctx, until = self._context.core.ctx, time.monotonic() + seconds
-        coming = {*ctx.accepted_now()} if self.each else set()
-        while coming := coming and coming.intersection(ctx.accepted_now()):
+        coming = set(ctx.unlogged_records()) if self.each else set()
+        while not coming.isdisjoint(ctx.unlogged_records()):
             if time.monotonic() >= until:
                 return False
             await asyncio.sleep(POLL_SECONDS)

@@ -195,8 +195,10 @@ class ReplicationBacklog:
 
     def withhold(self, record: Record) -> None:
         """Track a version from the WAL whose record is not committed yet. `add` opens its replication later."""
-        pending = PendingReplication(record, True, self.origin_store(record), since_ms=self.ctx.now_ms, withheld=True)
-        self._withheld[record.key] = pending
+        self._withheld[record.key] = self._as_withheld(record)
+
+    def _as_withheld(self, record: Record) -> PendingReplication:
+        return PendingReplication(record, True, self.origin_store(record), since_ms=self.ctx.now_ms, withheld=True)
 
     def drop(self, key: RecordKey) -> PendingReplication | None:
         """Stop replicating a version that is not durable yet, for example because it was deleted."""
@@ -377,6 +379,11 @@ class ReplicationBacklog:
     def own_open(self) -> list[PendingReplication]:
         """Return the pending replications of artifacts accepted here, including those only in the WAL so far."""
         return [*(pending for pending in self.open.values() if pending.own), *self._withheld.values()]
+
+    def at_risk(self) -> list[PendingReplication]:
+        """Return `own_open`, and the puts whose WAL entries are still being written."""
+        unlogged = [record for record in self.ctx.unlogged_records() if record.key not in self.open]
+        return [*self.own_open(), *map(self._as_withheld, unlogged)]
 
     def origin_store(self, record: Record) -> StoreId:
         """Return the store id of the node that accepted a version, or b"" if it is unknown."""

@@ -497,7 +497,7 @@ class Evacuation:
 
     def farewell(self) -> Farewell | None:
         """Return the report of the evacuation, or None if nothing was at risk."""
-        own = sorted(self.backlog.own_open(), key=lambda pending: (len(pending.receipts), pending.record.key))
+        own = sorted(self.backlog.at_risk(), key=lambda pending: (len(pending.receipts), pending.record.key))
         withheld = [pending.record.size for pending in own if pending.withheld]
         count, size = self._began[0] + len(withheld), self._began[1] + sum(withheld)
         if not count:

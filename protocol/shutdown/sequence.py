@@ -19,7 +19,7 @@ from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Goodbye, Unsafe
 from protocol.replication.pending import ReplicationBacklog
 from protocol.shutdown.evacuation import Evacuation
-from protocol.values import Digest, NodeId, Presence, Record
+from protocol.values import Digest, NodeId, Presence
 
 CHECK_MS = 50  # between checks whether the final flush is complete
 NAMED_MAX = 50  # artifacts of a leaving peer that we log; `spore risk --cluster` lists all
@@ -78,7 +78,7 @@ class Shutdown:
             self.stop_accepting(True, False)
             self.evacuation.begin(event.deadline_ms)
         else:
-            unreplicated = [*(pending.record.digest for pending in self.backlog.own_open()), *self.ctx.accepted_now()]
+            unreplicated = [pending.record.digest for pending in self.backlog.at_risk()]
             self._flushes[event.request] = Awaited(event, dict.fromkeys(unreplicated))
             self.evacuation.outbound.replan_all()
         self.leave_if_done()
@@ -113,7 +113,7 @@ class Shutdown:
         hopeless = not self.members.has_contact()
         if self._last is None or self._exited:
             return
-        working = self.ctx.has_unlogged_puts or (own and not hopeless)
+        working = self.ctx.unlogged_records() or (own and not hopeless)
         if working and self.ctx.now_ms < self._last.deadline_ms:
             self._schedule_check(self._last.deadline_ms)
         else:
@@ -124,25 +124,29 @@ class Shutdown:
 
     def _leave(self) -> None:
         """Send the final report and a goodbye to every peer, then exit."""
-        own = self._at_risk()
-        farewell = self.evacuation.farewell()
+        report = self.exit_report()
+        summary = f"{len(report.unsafe)} artifacts at risk" if report.unsafe else "nothing at risk"
         self.members.state(presence=Presence.LEFT)
         self.members.leave()
         for peer in sorted(self.members.sessions):
-            if farewell is not None:
-                self.ctx.send(peer, farewell)
-            self.ctx.send(peer, Goodbye(f"{len(own)} artifacts at risk" if own else "nothing at risk"))
-        self.exit(farewell)
+            if report.farewell is not None:
+                self.ctx.send(peer, report.farewell)
+            self.ctx.send(peer, Goodbye(summary))
+        self._exit(report)
 
-    def exit(self, farewell: Farewell | None = None) -> None:
+    def exit_now(self) -> None:
+        """Exit without a flush and without a message to the peers."""
+        self._exit(Exit(self.exit_report().unsafe))
+
+    def _exit(self, report: Exit) -> None:
         if not self._exited:
             self._exited = True
-            self.ctx.emit(Exit(self._at_risk(), farewell))
+            self.ctx.emit(report)
 
-    def _at_risk(self) -> tuple[Record, ...]:
-        """Return this node's versions that are not durable, with those that the deadline caught before the WAL sync."""
-        unlogged = [record for record in self.ctx.unlogged_records() if record.key not in self.backlog.open]
-        return (*(pending.record for pending in self.backlog.own_open()), *unlogged)
+    def exit_report(self) -> Exit:
+        """Return this node's versions that are not durable, and the report of the evacuation."""
+        unsafe = tuple(pending.record for pending in self.backlog.at_risk())
+        return Exit(unsafe, self.evacuation.farewell())
 
     def report_orphans(self, node: NodeId) -> None:
         """Log a warning if a node that went down had last reported artifacts that were not yet durable."""

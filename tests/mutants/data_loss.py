@@ -158,8 +158,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "exits without listing its unreplicated artifacts",
         "protocol/shutdown/sequence.py",
-        "            self.ctx.emit(Exit(self._at_risk(), farewell))",
-        "            self.ctx.emit(Exit((), farewell))",
+        "        return Exit(unsafe, self.evacuation.farewell())",
+        "        return Exit((), self.evacuation.farewell())",
         "tests/protocol/core/test_waiting.py seeds first-light",
     ),
     Mutant(

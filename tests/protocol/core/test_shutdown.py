@@ -91,6 +91,7 @@ def test_a_put_that_the_deadline_catches_before_its_sync_is_listed_as_unsafe() -
     (logged,) = only(alpha.handle(alpha.put("npz/training/late", 5)), f.Log)
     (end,) = only(alpha.handle(e.Flush(0, alpha.now_ms - 1, leave=True)), f.Exit)
     assert end.unsafe == (logged.entry.record,)
+    assert (end.farewell.lost, [each.key for each in end.farewell.named]) == (1, [logged.entry.record.key])
 
 
 def test_with_too_little_time_the_report_names_exactly_the_lost_artifacts() -> None:
