@@ -26,5 +26,5 @@ Each subpackage imports only from those below it in this table:
 | `render`, `ipc`, `host` | output formatting; the local socket's protocol and client; operating system helpers |
 
 To add a command, write a module in `cli.cmd` and list it in `cli.app`. To add a request, add a route to
-`ipc.requests` and a method to a handler in `api.handlers`.
+`ipc.routes` and a method to a handler in `api.handlers`.
 """

@@ -23,7 +23,8 @@ from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX, wide
 from node.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
 from node.ipc.interface import AgentApi, JsonObject, PutRequest
-from node.ipc.requests import ROUTES, BadRequestError, Id, Request, read_request
+from node.ipc.requests import BadRequestError, Id, Request, read_request
+from node.ipc.routes import ROUTES
 from protocol.errors import Code, Reason, code_of, reason_of, with_codes
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError

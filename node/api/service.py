@@ -42,7 +42,7 @@ from node.api.handlers.watch import WatchHandler
 from node.api.lookup import live_versions
 from node.ipc.folder_names import record_name
 from node.ipc.interface import AgentApi
-from node.ipc.requests import ROUTES
+from node.ipc.routes import ROUTES
 from protocol.names import is_folder
 
 Page = Callable[[bool, int], Awaitable[Mapping[str, Any]]]

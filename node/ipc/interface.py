@@ -1,4 +1,4 @@
-"""The interface that the socket server and the dashboard call. `node.ipc.requests` lists the commands."""
+"""The interface that the socket server and the dashboard call. `node.ipc.routes` lists the commands."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def commands() -> Table:
 
 def requests() -> Table:
     """Return the arguments of each command of the socket API."""
-    from node.ipc.requests import ROUTES
+    from node.ipc.routes import ROUTES
 
     return {
         command: {
@@ -103,7 +103,7 @@ def metrics() -> Table:
 
 RELEASED_IMPORTS = {
     "node.cli.app": "node.cli.commands",
-    "node.ipc.requests import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
+    "node.ipc.routes import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
     "node.agent.metrics": "node.metrics",
 }
 

@@ -21,6 +21,7 @@ import sys
 import tempfile
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -78,7 +79,7 @@ FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # lo
 SETTLE_SECONDS = 240.0  # time for all accepted data to become durable once every agent is up; reached only on a failure
 
 
-class Writer(threading.Thread):
+class Writer(threading.Thread, ABC):
     """A thread that writes until it is stopped, and records any exception."""
 
     lull = threading.Event()  # pauses the other writers, because speculative uploads need an idle uplink
@@ -97,8 +98,9 @@ class Writer(threading.Thread):
         except BaseException as error:
             self.fault = error  # raised when the writers are stopped
 
+    @abstractmethod
     def write(self) -> None:
-        raise NotImplementedError
+        """Write once, and record what was promised."""
 
     def stop(self) -> None:
         self.ending.set()

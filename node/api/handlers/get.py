@@ -96,7 +96,8 @@ class GetHandler:
         skip: list[object] | None = None,
         by_parts: bool = False,
     ) -> tuple[r.Get, Blocks]:
-        caller, reader = _Caller(user, direct, resume, _ascending(skip or []), by_parts), self._downloads.reader
+        caller = _Caller(user, direct, resume, _ascending(skip or []), by_parts)
+        reader = self._downloads.reader
         is_chosen = newest or (name.endswith("/latest") and not self.agent.manifest.versions(name))
 
         async def read(name: str) -> tuple[r.Get, Blocks]:

@@ -24,7 +24,7 @@ from protocol.errors import Code, SporeError
 from storage.portable.no_follow import FILE_FLAGS
 
 PARSED_BYTES_MAX = 64 << 20  # for files read whole; a long run's trainer_state.json has about 10 MB
-HEAD_BYTES = 64 << 10  # of a longer trainer_state.json; the fields before its history take a few hundred
+HEAD_BYTES = 64 << 10  # read from a longer trainer_state.json, whose first fields take a few hundred bytes
 _STATE_END = b"\n}\n"
 GARBLED = containers.State.GARBLED.value
 UNREADABLE = "cannot be read"

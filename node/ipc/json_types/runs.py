@@ -190,7 +190,7 @@ class RunSummary(TypedDict):
     state: str  # `running`, `finished`, `preempted`, `failed`, `stopped`, `unsafe` or `interrupted`
     node: str
     exit_code: int | None
-    step: int | None  # of the newest snapshot, as are the next five fields
+    step: int | None  # this and the next five fields describe the newest snapshot
     checkpoint: str  # empty if only its writer has it
     time: float
     bytes: int

@@ -10,7 +10,7 @@ import pytest
 from node.api.service import Service
 from node.ipc.errors import ApiError
 from node.ipc.interface import PutRequest
-from node.ipc.requests import ROUTES
+from node.ipc.routes import ROUTES
 from protocol.errors import Code
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError

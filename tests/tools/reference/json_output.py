@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 
 from node.cli.app import spore
-from node.ipc.requests import ROUTES
+from node.ipc.routes import ROUTES
 from tests.tools.reference.json_types import described, object_type, objects_in
 from tests.tools.reference.markdown import page, table
 from tests.tools.reference.socket_commands import response_type

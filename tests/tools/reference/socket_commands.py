@@ -3,13 +3,13 @@
 import ast
 from collections.abc import Iterator
 
-from node.ipc.requests import ROUTES, Argument
+from node.ipc.routes import ROUTES, Argument
 from tests.tools.reference.json_types import SCALARS, described, short_name
 from tests.tools.reference.markdown import page, table
 from tests.tools.reference.source import name_of, source
 
 INTRODUCTION = "Each heading is a value of `do` in the [socket API](socket-api.md#requests)."
-ROUTING_TABLE = "node/ipc/requests.py"
+ROUTING_TABLE = "node/ipc/routes.py"
 
 
 def response_type(command: str) -> ast.expr:
