@@ -13,6 +13,7 @@ import pickle
 import resource
 import sys
 import zipfile
+from contextlib import suppress
 from io import BytesIO
 from typing import Any, BinaryIO
 
@@ -21,6 +22,8 @@ UNIT_BYTES = 32 << 20
 MEMORY_BYTES_MAX = 1 << 30  # one unit needs half of this
 CPU_SECONDS_MAX = 60  # one unit needs ten seconds
 MACHINE_SHARE = 4  # the limit never grows beyond a quarter of the machine's memory, which the trainer needs
+# For cgroups of version 2 and 1: https://docs.kernel.org/admin-guide/cgroup-v2.html#memory-interface-files
+CONTAINER_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 ANSWER_BYTES_MAX = 16 << 20  # a checkpoint has at most thousands of files
 SAVED_BYTES_MAX = 64 << 20  # the pickle inside a `torch.save` file, without the tensors
 
@@ -157,10 +160,18 @@ def limits_for(file: BinaryIO) -> tuple[int, int]:
     if is_archive:  # only its pickle is read, and SAVED_BYTES_MAX bounds that
         return MEMORY_BYTES_MAX, CPU_SECONDS_MAX
     units = math.ceil(os.fstat(file.fileno()).st_size / UNIT_BYTES)
-    machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    units_that_fit = machine_bytes // MACHINE_SHARE // MEMORY_BYTES_MAX
+    units_that_fit = _memory_bytes() // MACHINE_SHARE // MEMORY_BYTES_MAX
     units = max(1, min(units, units_that_fit))
     return units * MEMORY_BYTES_MAX, units * CPU_SECONDS_MAX
+
+
+def _memory_bytes() -> int:
+    """Return the memory of this machine, or the limit of this container if that is lower."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for path in CONTAINER_LIMIT_FILES:
+        with suppress(OSError, ValueError), open(path) as file:  # without a limit, version 2 has "max"
+            limits.append(int(file.read()))
+    return min(limits)
 
 
 def main() -> None:

@@ -48,6 +48,16 @@ def test_a_pickle_that_exceeds_the_resource_limits_is_refused(
     assert lacks(folder) == ".metadata needs more than 1 GiB of memory or 60 seconds to be read"
 
 
+@pytest.mark.parametrize(("limit", "gib"), [("max", 10), (8 << 30, 2), (1 << 62, 10), (1 << 30, 1)])
+def test_reading_a_large_index_takes_at_most_a_quarter_of_a_containers_memory(tmp_path, monkeypatch, limit, gib):
+    (tmp_path / "memory.max").write_text(f"{limit}\n")
+    monkeypatch.setattr(pickles, "CONTAINER_LIMIT_FILES", (tmp_path / "absent", tmp_path / "memory.max"))
+    monkeypatch.setattr(pickles.os, "sysconf", lambda name: 1 << 20)  # a machine with 1 TiB
+    with (tmp_path / ".metadata").open("w+b") as index:
+        index.truncate(10 * pickles.UNIT_BYTES)
+        assert pickles.limits_for(index)[0] == gib << 30
+
+
 def test_an_index_that_ends_like_a_split_zip_archive_is_damaged(tmp_path: Path) -> None:
     locator_of_two_disks = b"PK\x06\x07" + bytes(12) + (2).to_bytes(4, "little")
     (tmp_path / ".metadata").write_bytes(locator_of_two_disks + b"PK\x05\x06" + bytes(18))
