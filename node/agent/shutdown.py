@@ -56,7 +56,7 @@ class FinalFlush:
         """Decide whether exiting now loses no data. A caller on another thread must expect RuntimeError."""
         agent, evidence = self._agent, self._inspection.evidence
         copies = evidence.copies if self._machine_goes else CopyReport(complete=True)
-        unreplicated = {pending.record.key: pending.record for pending in agent.core.backlog.own_open()}
+        unreplicated = {pending.record.key: pending.record for pending in agent.core.backlog.at_risk()}
         backed_up = {*evidence.backed_up, *(key for key, r in unreplicated.items() if agent.external.buckets.having(r))}
         unconfirmed = [each for each in copies.shortfalls if each.record.key not in unreplicated]
         if self._machine_goes:  # a bucket that was just asked, and failed, does not count
@@ -95,8 +95,7 @@ class FinalFlush:
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - agent.loop.time()) + margin / 2):
                 await agent.exited.wait()
-        unsafe = tuple(pending.record for pending in agent.core.backlog.own_open())
-        return self._outside.without_backed_up(agent.exit_report or f.Exit(unsafe))
+        return self._outside.without_backed_up(agent.exit_report or agent.core.shutdown.exit_report())
 
     async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
         """Start a new safety check and record newly written files. With `final`, cover all that `spore safe` does."""

@@ -513,6 +513,8 @@ class Evacuation:
         return Farewell(count, size, saved, unsafe_count, unsafe_bytes, lost_count, lost_bytes, named)
 
     def _why(self, pending: PendingReplication) -> Reason:
+        if self.ctx.logging(pending.record.digest, pending.record.name):
+            return Reason(Code.TIMEOUT, "it was still being written to the WAL at the deadline")
         if pending.withheld:
             return NOT_RECORDED
         if not self.members.sessions:
