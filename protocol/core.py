@@ -41,7 +41,7 @@ from protocol.maintenance.sweep import Sweep
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import Deletions
-from protocol.replication.inheritance import inherited_with
+from protocol.replication.inheritance import Inheritance
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
@@ -120,7 +120,8 @@ class NodeCore:
         )
         self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._stop_accepting)
         self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
-        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions)
+        self.inheritance = Inheritance(self.backlog, self.retention, self._enqueue_again)
+        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions, self.inheritance)
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.capabilities = Capabilities(ctx, self.members)
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
@@ -306,10 +307,8 @@ class NodeCore:
 
     def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
         self._tell(rows)
+        self.inheritance.resume(record)
         self._enqueue_again(record, kept)
-        for part in inherited_with(self.ctx, record):
-            if not self.retention.beyond(part):
-                self._enqueue_again(part, kept=True)
         self.retention.restored(record)
         self.acceptance.restored(record)
 
@@ -347,6 +346,7 @@ class NodeCore:
         self.anti_entropy.tick()
         self.guests.tick()
         self._advertise_backlog()
+        self.inheritance.tick()
         self.repair.pump()
         self.eviction.tick()
         self.root_peers.tick()

@@ -120,6 +120,8 @@ class ReplicationBacklog:
         self.members = members
         self.settled = settled
         self.open: dict[RecordKey, PendingReplication] = {}
+        self.inherited: Multimap[str, RecordKey] = Multimap()  # by epoch: the parts in `open` just inherited
+        self.suspended: dict[RecordKey, Record] = {}  # inherited parts that lost their holders while they were open
         self.bytes = 0
         self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
@@ -144,6 +146,8 @@ class ReplicationBacklog:
         `copies` overrides the policy's number; 0 means the policy's, and takes precedence over an earlier override.
         """
         self._withheld.pop(record.key, None)
+        if self.suspended.pop(record.key, None) is not None:
+            just_accepted = True
         pending = self.open.get(record.key)
         if pending is None:
             pending = self.open[record.key] = PendingReplication(
@@ -159,6 +163,8 @@ class ReplicationBacklog:
         if just_accepted:  # repair may have opened it from the manifest before its commit was reported
             pending.knowing = (self.ctx.store,)
             pending.part_holders = self._part_holders(record)
+            if _is_inherited(record):
+                self.inherited.add(position_of(record.name).epoch, record.key)
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
         return None if self.settle_if_durable(pending) else pending
@@ -203,10 +209,13 @@ class ReplicationBacklog:
     def drop(self, key: RecordKey) -> PendingReplication | None:
         """Stop replicating a version that is not durable yet, for example because it was deleted."""
         self._withheld.pop(key, None)
+        self.suspended.pop(key, None)
         pending = self.open.pop(key, None)
         if pending is not None:
             self.bytes -= pending.record.size
             self._by_digest.discard(pending.record.digest, key)
+            if _is_inherited(pending.record):
+                self.inherited.discard(position_of(key.name).epoch, key)
         return pending
 
     def is_unsent(self, record: Record) -> bool:
@@ -449,6 +458,8 @@ class ReplicationBacklog:
         """Return the remote copies that count towards a version's durability, by store."""
         if record.key in self.open:
             return self.counting(self.open[record.key].receipts)
+        if record.key in self.suspended:
+            return {}
         pending = PendingReplication(record, False, self.origin_store(record))
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
@@ -584,3 +595,7 @@ class ReplicationBacklog:
     def _answer(self, wait: Wait, error: Reason) -> None:
         have = len(self.receipts(wait.record))
         self.ctx.emit(Answer(wait.request, error, wait.record, copies=have, durable=not error))
+
+
+def _is_inherited(record: Record) -> bool:
+    return INHERITED_MARK in record.meta and is_composite(record.name)

@@ -15,11 +15,10 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from protocol.clock import stamp_ms
-from protocol.composites import INHERITED_MARK
 from protocol.context import Context
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.placement.ranking import weight
-from protocol.replication.pending import PendingReplication, ReplicationBacklog
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.values import Holding, Record, RecordKey
 
@@ -121,9 +120,6 @@ class Repair:
         for pending in [p for p in self.backlog.open.values() if p.knowing is None]:  # opened by a repair or a drain
             if not self.ctx.places(pending.record.digest):  # our copy is gone: another holder repairs it
                 self.backlog.drop(pending.record.key)
-        for pending in [p for p in self.backlog.open.values() if INHERITED_MARK in p.record.meta]:
-            if self._is_lost(pending):
-                self.backlog.drop(pending.record.key)
         self._open = {key: None for key in self._open if key in self.backlog.open}
         while self._queue and self._tokens >= 0 and len(self._open) < OPEN_MAX:
             danger = heappop(self._queue)
@@ -134,13 +130,6 @@ class Repair:
             if record.key in self.backlog.open:
                 self._open[record.key] = None
                 self._tokens -= record.size
-
-    def _is_lost(self, pending: PendingReplication) -> bool:
-        """Whether an inherited part is on no node that can be expected back, and in no backup."""
-        holders = [*pending.stated, *(receipt.node for receipt in pending.receipts.values())]
-        if any(self.members.is_around(node) for node in holders):  # the usual case, without reading the manifest
-            return False
-        return not (self.backlog.may_return(pending.record.digest) or self.backlog.is_backed_up(pending.record))
 
     def _still_needed(self, record: Record) -> bool:
         known = self.ctx.knows_record(record) and not self.ctx.deleted(record)

@@ -11,6 +11,7 @@ from protocol.context import Context
 from protocol.effects import Release
 from protocol.names import is_composite, is_held, is_rescued
 from protocol.replication.deletion import Deletions
+from protocol.replication.inheritance import Inheritance
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
@@ -25,12 +26,18 @@ class Releases:
     """Frees the WAL entries and spooled copies of replicated artifacts, in an order that cannot lose data."""
 
     def __init__(
-        self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
+        self,
+        ctx: Context,
+        backlog: ReplicationBacklog,
+        publications: Publications,
+        deletions: Deletions,
+        inheritance: Inheritance,
     ) -> None:
         self.ctx = ctx
         self.backlog = backlog
         self.publications = publications
         self.deletions = deletions
+        self.inheritance = inheritance
         self._released: list[Record] = []
         self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
         self._check_due_ms = 0
@@ -98,8 +105,9 @@ class Releases:
 
     def release(self) -> None:
         """After each event, release the WAL entries of durable artifacts and retry deferred deletions of copies."""
-        if self._released:
-            released, self._released = self._released, []
+        released = self.inheritance.releasable(self._released)
+        self._released = []
+        if released:
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
         if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
             self._check_due_ms = self.ctx.now_ms + CHECK_MS

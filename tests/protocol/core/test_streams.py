@@ -361,24 +361,56 @@ def test_an_heir_prunes_its_ancestor_only_after_the_holders_acknowledge_the_inhe
     assert alpha.contents() == [2, 103]
 
 
-@pytest.mark.parametrize("logged", ["index", "same content"])
-def test_after_a_restart_the_holders_must_still_acknowledge_an_inherited_part(logged):
+def released(bench):
+    return [each for release in only(bench.effects, f.Release) for each in release.records]
+
+
+def test_one_index_stays_in_the_wal_until_the_holders_acknowledge_the_inherited_parts():
+    bench, parent = after_beta()
+    alpha = Writing(bench, parent)
+    first, second = alpha.commit(103, 2), alpha.commit(104, 2)
+    alpha.replicate(first, second)
+    bench.tick()
+    assert released(bench) == [first]
+    inherited = alpha.view.whole(second)[0]
+    for peer in ("gamma", "delta"):
+        bench.has_already(peer, inherited)
+    assert released(bench) == [first, inherited, second]
+
+
+def test_after_a_restart_the_holders_must_still_acknowledge_an_inherited_part():
     before, parent = after_beta()
     alpha = Writing(before, parent)
     index = alpha.commit(103, 2)
     inherited = alpha.view.whole(index)[0]
-    entries = {
-        "index": f.Entry(index, f.PrivateCopy(private(103))),
-        "same content": f.Entry(record(part_name("watch/other", Position(THEIRS, 0)), 2, "alpha"), f.Inline(b"2")),
-    }
     bench = Bench()
     bench.catalog.apply([Batch(rows) for rows in before.catalog.rows_pages(1_000)])
-    bench.boot([entries[logged]]).connect("gamma", "delta").tick()
+    bench.boot([f.Entry(index, f.PrivateCopy(private(103)))]).connect("gamma", "delta").tick()
     assert sorted(offered_to(bench, inherited)) == ["delta", "gamma"]
     assert bench.core.backlog.receipts(inherited) == {}
     for peer in ("gamma", "delta"):
         bench.has_already(peer, inherited)
     assert inherited.key not in bench.core.backlog.open
+
+
+def test_ephemeral_holders_that_return_must_still_acknowledge_an_inherited_part():
+    bench, parent = after_beta()
+    alpha = Writing(bench, parent)
+    index = alpha.commit(103, 2)
+    inherited = alpha.view.whole(index)[0]
+    alpha.replicate(index)
+    for peer in ("gamma", "delta"):
+        bench.told(peer, replace(member(peer, ephemeral=True), seq=holding(peer, 2).seq + 1))
+        bench.loses(peer)
+    bench.tick(60_000)
+    assert inherited.key not in bench.core.backlog.open
+    bench.connect("gamma", "delta", ephemeral=True)
+    assert not alpha.view.is_durable(index)
+    bench.tick()
+    assert not alpha.view.is_durable(index)
+    for peer in ("gamma", "delta"):
+        bench.has_already(peer, inherited)
+    assert alpha.view.is_durable(index)
 
 
 def test_an_heir_leaves_later_snapshots_and_the_epoch_of_a_live_writer_alone():
