@@ -41,7 +41,7 @@ from protocol.maintenance.sweep import Sweep
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import Deletions
-from protocol.replication.inheritance import Inheritance
+from protocol.replication.inheritance import resume_found_parts, suspend_lost_parts
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
@@ -120,8 +120,7 @@ class NodeCore:
         )
         self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._stop_accepting)
         self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
-        self.inheritance = Inheritance(self.backlog, self.retention, self._enqueue_again)
-        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions, self.inheritance)
+        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions)
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.capabilities = Capabilities(ctx, self.members)
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
@@ -307,7 +306,6 @@ class NodeCore:
 
     def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
         self._tell(rows)
-        self.inheritance.resume(record)
         self._enqueue_again(record, kept)
         self.retention.restored(record)
         self.acceptance.restored(record)
@@ -346,7 +344,8 @@ class NodeCore:
         self.anti_entropy.tick()
         self.guests.tick()
         self._advertise_backlog()
-        self.inheritance.tick()
+        resume_found_parts(self.backlog, self._enqueue_again)
+        suspend_lost_parts(self.backlog)
         self.repair.pump()
         self.eviction.tick()
         self.root_peers.tick()

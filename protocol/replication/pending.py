@@ -120,8 +120,7 @@ class ReplicationBacklog:
         self.members = members
         self.settled = settled
         self.open: dict[RecordKey, PendingReplication] = {}
-        self.inherited: Multimap[str, RecordKey] = Multimap()  # by epoch: the parts in `open` just inherited
-        self.suspended: dict[RecordKey, Record] = {}  # inherited parts that lost their holders while they were open
+        self.suspended: dict[RecordKey, Record] = {}  # inherited parts without a holder; see `inheritance`
         self.bytes = 0
         self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
@@ -163,8 +162,6 @@ class ReplicationBacklog:
         if just_accepted:  # repair may have opened it from the manifest before its commit was reported
             pending.knowing = (self.ctx.store,)
             pending.part_holders = self._part_holders(record)
-            if _is_inherited(record):
-                self.inherited.add(position_of(record.name).epoch, record.key)
         for holding in self.copies_of(record.digest):
             self._count(pending, holding)
         return None if self.settle_if_durable(pending) else pending
@@ -214,8 +211,6 @@ class ReplicationBacklog:
         if pending is not None:
             self.bytes -= pending.record.size
             self._by_digest.discard(pending.record.digest, key)
-            if _is_inherited(pending.record):
-                self.inherited.discard(position_of(key.name).epoch, key)
         return pending
 
     def is_unsent(self, record: Record) -> bool:
@@ -595,7 +590,3 @@ class ReplicationBacklog:
     def _answer(self, wait: Wait, error: Reason) -> None:
         have = len(self.receipts(wait.record))
         self.ctx.emit(Answer(wait.request, error, wait.record, copies=have, durable=not error))
-
-
-def _is_inherited(record: Record) -> bool:
-    return INHERITED_MARK in record.meta and is_composite(record.name)

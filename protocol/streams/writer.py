@@ -243,17 +243,20 @@ class EpochWriter:
         if ended:
             self.view.newest_durable.pop(self.epoch, None)
         kept = {index.key for index in (*required, *policy(history))}
-        needed = pruning.needed_by({n: i for n, i in own.indexes.items() if i.key in kept}, self._unindexed)
+        pruned = continued if durable < len(ours) else {}
+        others = (epoch for epoch in epochs.values() if epoch.name != self.epoch)
+        spared = {d for epoch in others for d in pruning.inherited_by(epoch, pruned.get(epoch.name, -1), kept)}
+        # This epoch's record may be the only one that the holders know, because it may have replaced the source's.
+        sources = [number for number, record in own.records.items() if record.digest in spared]
+        staying = {number: index for number, index in own.indexes.items() if index.key in kept}
+        needed = pruning.needed_by(staying, [*self._unindexed, *sources])
         events = []
         if own.records:
             retirement = Retirement(self._next, needed, ended=ended, after=self._after)
             events = pruning.declaration(self.stream, own, retirement)
         self._numbers = {digest: number for digest, number in self._numbers.items() if number in needed}
-        pruned = continued if durable < len(ours) else {}
         earlier = [e.name for e in epochs.values() if ended and e.origin == self.ctx.node and e.name != self.epoch]
-        others = (epoch for epoch in epochs.values() if pruned and epoch.name != self.epoch)
-        spared = {d for epoch in others for d in pruning.inherited_by(epoch, pruned.get(epoch.name, -1), kept)}
-        if spared:  # the holders have acknowledged the parts of this epoch's durable snapshot
+        if spared and pruned:  # the holders have acknowledged the parts of this epoch's durable snapshot
             spared -= {record.digest for record in self.view.whole(ours[durable]) or ()}
         for epoch, last in (dict.fromkeys(earlier, -1) | pruned).items():
             events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept, spared)

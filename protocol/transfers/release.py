@@ -11,7 +11,6 @@ from protocol.context import Context
 from protocol.effects import Release
 from protocol.names import is_composite, is_held, is_rescued
 from protocol.replication.deletion import Deletions
-from protocol.replication.inheritance import Inheritance
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
@@ -26,18 +25,12 @@ class Releases:
     """Frees the WAL entries and spooled copies of replicated artifacts, in an order that cannot lose data."""
 
     def __init__(
-        self,
-        ctx: Context,
-        backlog: ReplicationBacklog,
-        publications: Publications,
-        deletions: Deletions,
-        inheritance: Inheritance,
+        self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
     ) -> None:
         self.ctx = ctx
         self.backlog = backlog
         self.publications = publications
         self.deletions = deletions
-        self.inheritance = inheritance
         self._released: list[Record] = []
         self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
         self._check_due_ms = 0
@@ -105,9 +98,8 @@ class Releases:
 
     def release(self) -> None:
         """After each event, release the WAL entries of durable artifacts and retry deferred deletions of copies."""
-        released = self.inheritance.releasable(self._released)
-        self._released = []
-        if released:
+        if self._released:
+            released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
         if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
             self._check_due_ms = self.ctx.now_ms + CHECK_MS

@@ -12,13 +12,21 @@ from node.api.waiting import wait_for_version
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
+from protocol.composites import (
+    INHERITED_MARK,
+    Numbers,
+    Position,
+    Retirement,
+    index_name,
+    part_name,
+    position_of,
+    retirement_name,
+)
 from protocol.fleet import ExternalStorage, Host, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.replication.retirements import KEPT_MS
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
-from protocol.values import Batch
 from tests.support.cores import (
     NAMES,
     NOW,
@@ -361,36 +369,27 @@ def test_an_heir_prunes_its_ancestor_only_after_the_holders_acknowledge_the_inhe
     assert alpha.contents() == [2, 103]
 
 
-def released(bench):
-    return [each for release in only(bench.effects, f.Release) for each in release.records]
-
-
-def test_one_index_stays_in_the_wal_until_the_holders_acknowledge_the_inherited_parts():
+def test_a_writer_keeps_its_record_of_a_part_while_another_epochs_snapshot_inherits_that_part():
     bench, parent = after_beta()
+    fork = "00000000000000f0"
+    inherited = record(part_name(STREAM, Position(fork, 0)), 2, "epsilon", meta=(INHERITED_MARK,))
+    index = record(index_name(STREAM, Position(fork, 1)), 105, "epsilon", meta=(("needs", "0"),))
+    bench.told("gamma", inherited, index)
     alpha = Writing(bench, parent)
-    first, second = alpha.commit(103, 2), alpha.commit(104, 2)
-    alpha.replicate(first, second)
+    first = alpha.commit(103, 2)
+    acknowledged = alpha.view.whole(first)[0]
+    alpha.replicate(first)
+    for peer in ("gamma", "delta"):
+        bench.has_already(peer, acknowledged)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    alpha.save(104, 3)
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert set(bench.catalog.sharers(digest(2))) == {inherited, acknowledged}
+    ended = Retirement(2, ended=True).meta()
+    bench.told("gamma", record(retirement_name(STREAM, fork), 0, origin="epsilon", at_ms=NOW + 100, meta=ended))
     bench.tick()
-    assert released(bench) == [first]
-    inherited = alpha.view.whole(second)[0]
-    for peer in ("gamma", "delta"):
-        bench.has_already(peer, inherited)
-    assert released(bench) == [first, inherited, second]
-
-
-def test_after_a_restart_the_holders_must_still_acknowledge_an_inherited_part():
-    before, parent = after_beta()
-    alpha = Writing(before, parent)
-    index = alpha.commit(103, 2)
-    inherited = alpha.view.whole(index)[0]
-    bench = Bench()
-    bench.catalog.apply([Batch(rows) for rows in before.catalog.rows_pages(1_000)])
-    bench.boot([f.Entry(index, f.PrivateCopy(private(103)))]).connect("gamma", "delta").tick()
-    assert sorted(offered_to(bench, inherited)) == ["delta", "gamma"]
-    assert bench.core.backlog.receipts(inherited) == {}
-    for peer in ("gamma", "delta"):
-        bench.has_already(peer, inherited)
-    assert inherited.key not in bench.core.backlog.open
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [3, 104]
 
 
 def test_ephemeral_holders_that_return_must_still_acknowledge_an_inherited_part():
