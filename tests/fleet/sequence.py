@@ -282,7 +282,10 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
     (home / "config").write_text("StrictHostKeyChecking accept-new\n")
     for _ in fleet.follow("Restoring from a backup"):
         pass
-    assert sum((fleet.files(host.name) / "models/best.pth").exists() for host in fleet.hosts) >= 3
+    paths = [fleet.files(host.name) / "models/best.pth" for host in fleet.hosts]
+    # The adopting node writes its own file only once the version is durable, which is when `wait` returns.
+    fleet.until("three nodes have the model", lambda: sum(path.exists() for path in paths) >= 3)
+    assert {path.read_bytes() for path in paths if path.exists()} == {MODEL}
 
 
 def a_removed_node_is_not_expected_any_more(fleet: Fleet) -> None:
