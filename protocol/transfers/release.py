@@ -49,7 +49,8 @@ class Releases:
             return
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
-            self._delete_removed(record, removed, private)
+            if not self._is_replica(record.digest):
+                self._delete_removed(record, removed, private)
             return
         if self._was_deleted_from_root(record, places):
             self._release(record)

@@ -49,6 +49,16 @@ def test_a_file_deleted_before_it_is_replicated_is_not_recreated(source: f.Sourc
     assert alpha.catalog.places(made.digest) == ()
 
 
+def test_the_copy_of_a_deleted_file_stays_while_it_is_a_replica_of_another_nodes_version() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, source=f.PrivateCopy(private(5)))
+    alpha.told("beta", record("npz/training/same.npz", 5))
+    alpha.done(e.Withdrawn(place(PATH, 5), "deleted", removed=True))
+    effects = acknowledged(alpha, made)
+    assert only(effects, f.Unlink) == []
+    assert private(5) in alpha.catalog.places(made.digest)
+
+
 @SOURCES
 def test_a_file_deleted_before_a_restart_is_not_recreated(source: f.Source) -> None:
     before = ready()
