@@ -264,7 +264,7 @@ class Inbound:
             self.publications.name_held(record)
         elif record.digest not in self.arriving and self.members.own.accepting and self.policy.receives_for_store():
             wait = 0 if waited or not self.policy.is_target(record) else PUSH_GRACE_MS
-            self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms + wait))
+            self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms + wait, optional=True))
 
     def fetch_again(self, record: Record, damaged: bool = False) -> None:
         """Queue a download of an artifact that we lost, because our copy was corrupt or too few others exist."""
@@ -376,7 +376,8 @@ class Inbound:
         self._transfer += 1
         wanted = self.wanted.pop(record.digest, None)
         incoming = Incoming(self.ctx.node, self._transfer, [record], [""], request, direct, offered_by)
-        incoming.offers, incoming.pushed = offers or {}, bool(offers) and wanted is None
+        incoming.offers = offers or {}
+        incoming.optional = wanted.optional if wanted else bool(offers)
         incoming.tries = wanted.tries if wanted else 0
         self.incoming[incoming.key] = incoming
         self.arriving.setdefault(record.digest, incoming.key)  # a `get` may run beside a fetch of the same bytes
@@ -471,12 +472,13 @@ class Inbound:
             else:
                 self._answer(incoming, not_fetched(record, why))
             return
-        again = not incoming.pushed or self.policy.places_here(record)
+        again = not incoming.optional or self.policy.places_here(record)
         if self._failures.should_report(record.digest, why, self.ctx.now_ms):
-            what = "was not fetched and will be tried again" if again else "was offered and could not be fetched"
+            what = "was not fetched and will be tried again" if again else "was not fetched and is not needed here"
             self.ctx.report("warning", "fetch_failed", f"{record.name} {what}: {why}")
         if again:
-            self.wanted[record.digest] = Wanted(record, self.ctx.now_ms + RETRY_MS, tries=incoming.tries + 1)
+            due_ms = self.ctx.now_ms + RETRY_MS
+            self.wanted[record.digest] = Wanted(record, due_ms, tries=incoming.tries + 1, optional=incoming.optional)
 
     def _answer(self, incoming: Incoming, error: Reason) -> None:
         """Answer the request that waits for this fetch, exactly once."""
@@ -533,7 +535,7 @@ class Inbound:
             del self._asked[digest]
         self.swarms.on_gone(peer)
         for incoming in [x for x in self.incoming.values() if x.offers.pop(peer, 0) and not x.offers]:
-            unwanted = incoming.pushed and not self.policy.places_here(incoming.offered[0])
+            unwanted = incoming.optional and not self.policy.places_here(incoming.offered[0])
             if unwanted and not self.publications.is_under_way(incoming):
                 self._close(incoming)  # nothing needs it any more; received chunks stay in staging
 

@@ -29,7 +29,7 @@ class Incoming:
     direct: bool = False  # do not use a relay: this node is the relay
     offered_by: NodeId = ""  # a source for our fetch that may have no holding yet
     answers: bool = False  # the offer answers our `UploadRequest`, and is not a push
-    pushed: bool = False  # our fetch was started only because of an offer
+    optional: bool = False  # our fetch began for an offer or for placement, so only placement repeats it
     tries: int = 0  # earlier attempts of our fetch
     offers: dict[NodeId, int] = field(default_factory=dict)  # the offers that our fetch answers, by sender
     wanted: dict[Digest, Wanted] = field(default_factory=dict)  # queued fetches that it serves; requeued if it fails
@@ -58,6 +58,7 @@ class Wanted:
     offered_by: NodeId = ""
     tries: int = 0  # attempts so far
     unconnected_ms: int = 0  # when a holder first had no session; 0: never
+    optional: bool = False  # see `Incoming`
 
     def alone(self, now_ms: int) -> bool:
         """Whether connecting to a holder has failed for so long that the download should try other transports."""

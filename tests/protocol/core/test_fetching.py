@@ -212,6 +212,18 @@ def test_a_failed_fetch_is_retried_later() -> None:
     assert len(only(alpha.tick(1), f.Reserve)) == 1
 
 
+def test_a_failed_fetch_for_placement_ends_once_the_version_is_not_needed_here(monkeypatch) -> None:
+    alpha, made = ready("beta"), large("model/a", 5)
+    alpha.told("beta", made, holding("beta", 5))
+    effects = alpha.tick(PUSH_GRACE_MS)
+    for is_needed in (True, False):
+        monkeypatch.setattr(alpha.core.policy, "places_here", lambda record, is_needed=is_needed: is_needed)
+        (reserve,) = only(effects, f.Reserve)
+        alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("the disk is full",)))
+        effects = alpha.tick(RETRY_MS)
+    assert only(effects, f.Reserve) == []
+
+
 def test_a_fetch_without_disk_space_is_retried_later() -> None:
     alpha, made = ready("beta"), large("model/a", 5)
     alpha.told("beta", made, holding("beta", 5))
