@@ -48,7 +48,7 @@ from simulations.workloads.workers import Workers
 POLL_MS = 1_000  # the interval of convergence checks
 STEADY_MS = 6_000  # the cluster must stay converged this long
 GUEST_DISK_BYTES = 40 << 30
-MIXED_STEADY_MS = 40_000  # older nodes keep retired records, so traffic is averaged over the rare comparisons with them
+LONG_STEADY_MS = 40_000  # traffic that comes in rare bursts is averaged over several of them
 
 
 @contextmanager
@@ -217,7 +217,6 @@ class World:
         """Run until the cluster stays converged or time runs out. If it is then idle, check that it sends little."""
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
-        steady_ms = MIXED_STEADY_MS if self.oracle.old_nodes and self.writers.jobs else STEADY_MS
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
             if self._unconverged():
@@ -225,13 +224,21 @@ class World:
             elif steady_since < 0:
                 steady_since, sent_bytes = self.schedule.now_ms, self.env.network.bytes
                 given_up = self.oracle.reports.get("copy_given_up", 0)
-            elif self.schedule.now_ms - steady_since >= steady_ms:
+            elif self.schedule.now_ms - steady_since >= self._steady_ms():
                 self.settled_ms = steady_since
                 if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
                     self.inspection.traffic(self.env.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
                 return
         for problem in self._unconverged()[:10]:
             self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")
+
+    def _steady_ms(self) -> int:
+        """Return how long the cluster must stay converged. Its traffic is measured over that time."""
+        if self.oracle.old_nodes and self.writers.jobs:
+            return LONG_STEADY_MS  # older nodes keep retired records, and are sometimes compared with
+        backlogs = [guest.core.backlog for guest in self.guests.values() if guest.up]
+        is_over_quota = any(pending.no_space for backlog in backlogs for pending in backlog.open.values())
+        return LONG_STEADY_MS if is_over_quota else STEADY_MS  # such a guest offers its parts every ten seconds
 
     def _unconverged(self) -> list[str]:
         living = self.verdict.living()

@@ -674,7 +674,9 @@ class Outbound:
         if is_composite(record.name) and (OVER_QUOTA in why or NO_SPACE.search(why)):
             pending.no_space = {**(pending.no_space or {}), peer: (self.ctx.now_ms, why)}
             pending.no_space_count += 1
-            wait = min(wait, NO_SPACE_MS + NO_SPACE_STEP_MS * pending.no_space_count)
+            # Small parts are all offered at once, so a longer backlog waits longer to bound that traffic.
+            batch_count = len(self.backlog.open) if record.size <= SMALL_BYTES else 0
+            wait = min(wait, NO_SPACE_MS + NO_SPACE_STEP_MS * (pending.no_space_count + batch_count))
         pending.refused[peer] = (self.ctx.now_ms + wait, why)
         if why == BUSY or (why == HAVE and not pending.receipts):
             self._unplanned[pending.record.key] = None  # retry the same store a little later

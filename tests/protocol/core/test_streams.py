@@ -412,6 +412,20 @@ def test_ephemeral_holders_that_return_must_still_acknowledge_an_inherited_part(
     assert alpha.view.is_durable(index)
 
 
+@pytest.mark.parametrize(("part_count", "offer_count"), [(1, 2), (20, 1)])
+def test_many_small_parts_that_lack_space_are_offered_again_later_than_one(part_count, offer_count):
+    alpha = Writing()
+    parts = [alpha.add(number) for number in range(1, part_count + 1)]
+    offers = sent(alpha.bench.effects, m.Offer)
+    while offers:
+        peer, offer = offers.pop(0)
+        count = len(offer.parcels)
+        refused = m.Take(offer.transfer, (m.OVER_QUOTA,) * count, ((),) * count)
+        offers += sent(alpha.bench.hears(peer, refused), m.Offer)
+    alpha.bench.tick(2_000)
+    assert offered_to(alpha.bench, parts[0]).count("gamma") == offer_count
+
+
 def test_an_heir_leaves_later_snapshots_and_the_epoch_of_a_live_writer_alone():
     bench, _ = after_beta()
     alpha = Writing(bench, their_index(1, 101, "0"))
