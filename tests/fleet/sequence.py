@@ -282,10 +282,11 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
     (home / "config").write_text("StrictHostKeyChecking accept-new\n")
     for _ in fleet.follow("Restoring from a backup"):
         pass
-    paths = [fleet.files(host.name) / "models/best.pth" for host in fleet.hosts]
-    # The adopting node writes its own file only once the version is durable, which is when `wait` returns.
-    fleet.until("three nodes have the model", lambda: sum(path.exists() for path in paths) >= 3)
-    assert {path.read_bytes() for path in paths if path.exists()} == {MODEL}
+    # A node does not publish a replica at a path from which a user has deleted it, but below `peers/`.
+    others = [fleet.files(host.name) / "peers/model/models/best.pth" for host in fleet.hosts if host.name != "beta"]
+    paths = [fleet.files("beta") / "models/best.pth", *others]
+    fleet.until("all nodes have the model", lambda: all(path.exists() for path in paths))
+    assert {path.read_bytes() for path in paths} == {MODEL}
 
 
 def a_removed_node_is_not_expected_any_more(fleet: Fleet) -> None:
