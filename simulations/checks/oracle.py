@@ -447,7 +447,7 @@ class Oracle(retention.History):
             if not here and self._is_left_to_bucket(store, place.digest):
                 self._excuse_lost_backup(place.digest, store)
                 continue
-            if not here and self._is_given_up(node, place):
+            if not here and (self._is_given_up(node, place) or self._has_just_lost_holders(node, place)):
                 continue
             last = not here and not self.elsewhere(place.digest, store) and self.required(place.digest)
             if last and not any(place.digest in other.by_user for other in self.unnoticed_losses(node, place.digest)):
@@ -464,6 +464,16 @@ class Oracle(retention.History):
         if any(record.origin != node or self.copies(record) >= self.needed(record) for record in records):
             return False
         return trainer.may_give_up(place, self._trainers_free_bytes(node))
+
+    def _has_just_lost_holders(self, node: NodeId, place: Place) -> bool:
+        """Whether an origin drops its spooled file of a durable save, and a fault has just destroyed every replica."""
+        records = self.required(place.digest)
+        if not place.private or any(r.origin != node or ROTATED_MARK not in r.meta for r in records):
+            return False
+        since_ms = self.schedule.now_ms - DECIDED_MS
+        just_lost = {store for at_ms, store in self.destroyed.get(place.digest, ()) if at_ms >= since_ms}
+        counted = (just_lost & self.countable(node, place.digest)) - {self.stores[node]}
+        return all(len(counted) >= self.needed(record) for record in records)
 
     def _was_spare(self, node: NodeId, place: Place) -> bool:
         """Whether a private file was a second copy until a user changed the first, which the manifest still lists."""
