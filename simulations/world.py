@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from hashlib import blake2b
 from random import Random
 
+from protocol.core import TICK_MS
 from protocol.fleet import Fleet
 from protocol.scope import GuestScope
 from protocol.values import NodeId, StoreId
@@ -200,6 +201,8 @@ class World:
         if isinstance(self.clients, Clients) and self.options.operations and not self.oracle.records:
             self.clients.put_once()  # the faults prevented every write, and an empty run proves nothing
             self.settle()
+        if self.verdict.has_outdated_paths():  # content that has just arrived gets its other paths on the next tick
+            self.schedule.run_until(self.schedule.now_ms + 2 * TICK_MS)
         self.verdict.judge()
         self.writers.judge(self.verdict.living())
         self.jobs.judge(self.verdict.living())

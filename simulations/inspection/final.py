@@ -354,8 +354,8 @@ class Verdict:
     def _judge_node(self, node: SimNode) -> None:
         host = self.env.fleet.host(node.name)
         catalog = node.disk.catalog
-        for path in sorted(node.store.files):
-            self._judge_path(node, path)
+        for problem in self._outdated_paths_of(node):
+            self.oracle.violation(problem)
         held = [p for p in catalog.tables.holdings.values() if p.node == node.name and p.present]
         held = [holding for holding in held if holding.store == node.store.store]
         if host.excluded and held:
@@ -364,22 +364,30 @@ class Verdict:
             if not catalog.places(digest):
                 self.oracle.violation(f"{node.name} advertises a copy of {digest.hex()[:12]}, but lists no file for it")
 
-    def _judge_path(self, node: SimNode, path: str) -> None:
-        """Check that a replica's path shows the newest version that its store has.
+    def has_outdated_paths(self) -> bool:
+        return any(self._outdated_paths_of(node) for node in self.living())
+
+    def _outdated_paths_of(self, node: SimNode) -> list[str]:
+        problems = [self._judge_path(node, path) for path in sorted(node.store.files)]
+        return [problem for problem in problems if problem]
+
+    def _judge_path(self, node: SimNode, path: str) -> str:
+        """Describe a replica's path that does not show the newest version that its store has. Otherwise return "".
 
         A version that was put on this node gets its path only once it is durable.
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
         if place is None or place.private or not node.store.is_intact(place) or not place.published:
-            return
+            return ""
         if any(self.nodes[name].store is node.store for name in self.oracle.old_nodes):
-            return
+            return ""
         sharers = dict.fromkeys(record.name for record in catalog.sharers(place.digest))
         outdated = [name for name in sharers if self._shows_older(node, name, place.digest)]
         names = [name for name in outdated if name in self._names_of(path, node.name)]
         if names and not self._is_taken(node, path, place.digest):
-            self.oracle.violation(f"{node.name} shows an older version of {names[0]} at {path}")
+            return f"{node.name} shows an older version of {names[0]} at {path}"
+        return ""
 
     def _shows_older(self, node: SimNode, name: str, digest: Digest) -> bool:
         versions = [version for version in node.disk.catalog.versions(name) if version.state is State.LIVE]
