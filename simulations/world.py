@@ -222,7 +222,7 @@ class World:
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
-            if self._unconverged():
+            if self.schedule.now_ms <= self.env.network.clogged_until_ms or self._unconverged():
                 steady_since = -1
             elif steady_since < 0:
                 steady_since, sent_bytes = self.schedule.now_ms, self.env.network.bytes

@@ -61,6 +61,7 @@ class Network:
         self.bites = bites
         self.fault_state = FaultState()
         self.nodes: dict[NodeId, Endpoint] = {}
+        self.clogged_until_ms = 0  # when the last message that a clogged link has delayed arrives
         self.messages = 0
         self.bytes = 0
         self.frames = Frames(bites)
@@ -297,6 +298,7 @@ class Network:
         if fault_state.clogged and fault_state.clogged.get((node, peer), 0) > self.schedule.now_ms:
             self._count("link_clogged")
             arrival = max(arrival, fault_state.clogged[node, peer])
+            self.clogged_until_ms = max(self.clogged_until_ms, arrival)
         arrival = max(arrival, session.busy_until_ms.get(peer, 0))
         session.busy_until_ms[peer] = arrival
         session.in_flight[peer] = session.in_flight.get(peer, 0) + 1
