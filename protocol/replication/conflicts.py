@@ -27,7 +27,18 @@ from protocol.gossip.members import Membership
 from protocol.names import name_apart
 from protocol.replication.lineage import descends
 from protocol.replication.removals import removed_of
-from protocol.values import CONFLICT_OF, SPACE_MARK, Batch, Digest, Record, RecordKey, Rows, State
+from protocol.values import (
+    CONFLICT_OF,
+    DELETED_BYTES,
+    SPACE_MARK,
+    Batch,
+    Digest,
+    Record,
+    RecordKey,
+    Rows,
+    State,
+    text_in,
+)
 
 WRITER_MS = 10_000  # by then, a writer that knows of the newer version has created its own conflict copy
 UNTIL = "protected_until"  # a meta field of a copy that is kept only for a time, in Unix ms (see protected_copies.py)
@@ -163,6 +174,19 @@ def is_void(ctx: Context, record: Record) -> bool:
         return False
     tombstones = (version for version in ctx.versions(record.conflict_of) if version.state is State.DELETED)
     return any(tombstone.hlc > record.hlc and tombstone.deletes(record.digest) for tombstone in tombstones)
+
+
+def deletes_copy_of_kept_version(ctx: Context, tombstone: Record) -> bool:
+    """Whether a tombstone deletes the conflict copy of a version that is still in the history of its own name.
+
+    Without that tombstone, the version would get a conflict copy again.
+    """
+    try:
+        digest = bytes.fromhex(text_in(tombstone.meta, DELETED_BYTES))
+    except ValueError:
+        return False
+    originals = [each for each in ctx.catalog.sharers(digest) if each.name != tombstone.name and not each.conflict_of]
+    return any((each.hlc, each.origin) == tombstone.deleted_version for each in originals)
 
 
 class ConflictCopies:

@@ -36,6 +36,7 @@ from protocol.replication.conflicts import (
     are_kept,
     conflict_of,
     continues,
+    deletes_copy_of_kept_version,
     exact_copies_of,
     is_void,
     outranked,
@@ -231,7 +232,8 @@ class Retention:
         return self._superseded(ranked)
 
     def _outlived(self, record: Record) -> bool:
-        return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS
+        is_old = record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS
+        return is_old and not deletes_copy_of_kept_version(self.ctx, record)
 
     def _superseded(self, ranked: list[Record]) -> list[Record]:
         """Return the versions beyond the kind's `versions` limit that may be dropped.

@@ -11,7 +11,8 @@ from protocol.clock import SCANNED_MAX
 from protocol.fleet import Host, Kind
 from protocol.names import check_name, name_apart, publishable
 from protocol.replication.conflicts import WRITER_MS, lacking, set_apart
-from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
+from protocol.replication.retention import TOMBSTONE_MS
+from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Batch, Record, State
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, store_of
 
 KINDS = (Kind("one", versions=1), Kind("three", versions=3), Kind("run", versions=1, handover=True))
@@ -168,6 +169,20 @@ def test_a_delete_covers_the_newest_version_and_spares_other_writers() -> None:
     alpha.tick()
     assert names(alpha, NAME) == []
     assert alpha.catalog.sharers(theirs.digest) == ()
+
+
+def test_a_deleted_conflict_copy_does_not_return_when_its_tombstone_is_old() -> None:
+    alpha, name = ready(), "three/x.pth"
+    theirs = told_by_beta(alpha, name)
+    durable(alpha, alpha.accepted(name, 6))
+    alpha.done(e.Remove(3, f"{name}~beta"))
+    alpha.tick()
+    (tombstone,) = alpha.catalog.versions(f"{name}~beta")
+    alpha.tick(TOMBSTONE_MS + 1)
+    assert not alpha.core.retention.beyond(tombstone)
+    alpha.catalog.apply([Batch(forget_records=(theirs.key,))])
+    alpha.core.ctx.catalog.forget()
+    assert alpha.core.retention.beyond(tombstone)
 
 
 def test_a_conflict_copy_of_concurrently_deleted_data_is_dropped_once_it_has_no_holder() -> None:
