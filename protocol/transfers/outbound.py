@@ -505,7 +505,8 @@ class Outbound:
                 continue
             if pending.no_space:
                 pending.no_space.pop(offer.peer, None)
-            if is_save_part(record) and pending.own and offer.is_counted:
+            # A part whose file is lost is still offered, in case the disk returns. It must not keep its save's turn.
+            if is_save_part(record) and pending.own and offer.is_counted and self.backlog.has_bytes(record.digest):
                 pending.was_taken, pending.tried_ms = True, self.ctx.now_ms
                 self.backlog.sending.note_sending(self.ctx.now_ms)
 

@@ -154,6 +154,24 @@ def test_a_refused_save_keeps_its_turn_for_a_while_and_is_skipped_once_a_later_o
     assert run.steps() == [2]
 
 
+def test_a_save_whose_files_cannot_be_read_does_not_keep_its_turn():
+    run = Trainer()
+    run.saves_step(1)
+    run.sends()
+    run.saves_step(2)
+    for number in (10, 11):
+        run.bench.done(e.Withdrawn(private(number), "input/output error"))
+    offered = set()
+    for _ in range(2 * PATIENCE_MS // 10_000):
+        run.answer("")
+        offered.update(run.offered())
+        for offer in [offer for peer in HOLDERS for offer in run.offers(peer)]:
+            run.bench.done(e.Uploaded(offer.transfer, "the file cannot be read"))
+        offered.update(run.offered())
+        run.bench.tick(10_000)
+    assert offered == {1, 2}
+
+
 def test_a_save_whose_file_was_given_up_is_retired_and_its_upload_cancelled():
     run = Trainer()
     run.saves_step(1)
