@@ -18,6 +18,7 @@ from protocol.events import Audit
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from protocol.verdict import CopyReport, Evidence, FileReport, MemberVerdict, Verdict, decide
 from simulations.checks.oracle import Request
+from simulations.checks.retention import has_expired
 from simulations.engine.disks import StoreDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
@@ -128,7 +129,12 @@ class Destruction:
     def _promised(self, question: Question) -> list[Record]:
         oracle, since_ms = self.oracle, question.asked_ms
         kept = [record for record in question.scope if not oracle.superseded(record)]
+        kept = [record for record in kept if not self._is_left_to_origin(question, record)]
         return [record for record in kept if not oracle.destroyed_since(record.digest, since_ms, question.stores)]
+
+    def _is_left_to_origin(self, question: Question, record: Record) -> bool:
+        """Whether a version has expired before it was durable, and its origin, which must keep it, is not destroyed."""
+        return has_expired(self.oracle, record) and all(node.name != record.origin for node in question.group)
 
     def _check(self, question: Question, when: str) -> None:
         """Check that each version has a copy outside the machines to destroy, on persistent storage if there is any."""
