@@ -412,6 +412,7 @@ class Oracle(retention.History):
         """Count remote stores that got both a version's content and its record; content alone may be deleted."""
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
         keys = {record.key, self.conflict_copies.get(record.key, record).key}  # either name retains the content
+        keys |= {copy.key for copy in self._conflict_copies_with_content_of(record)}
         for node in self.stores:
             for store in self.stores_of(node) if node != record.origin else (self.stores[node],):
                 if record.digest in store.held_since:
@@ -419,6 +420,13 @@ class Oracle(retention.History):
                 if keys & self._committed[node].keys() or keys & self._ever_committed.get(node, set()):
                     know.add(store.store)
         return len(have & know - {own})
+
+    def _conflict_copies_with_content_of(self, record: Record) -> list[Record]:
+        """Return the conflict copies that must be kept of a name's other versions with this origin and content."""
+        named = self.by_name.get(record.name, {}).values()
+        equal = [each for each in named if (each.origin, each.digest) == (record.origin, record.digest)]
+        copies = [self.conflict_copies[each.key] for each in equal if each.key in self.conflict_copies]
+        return [copy for copy in copies if not self.superseded(copy)]
 
     def count_former_holders(self, record: Record) -> int:
         """Count the stores that had a version's content only for another name, and before the version existed."""
