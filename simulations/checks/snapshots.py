@@ -193,5 +193,7 @@ def is_retired_on(disk: LocalDisk, record: Record, clock_ms: int = 0) -> bool:
     holds = (hold_of(disk.catalog.versions(name)[0]) for name in held)
     if any(hold is not None and hold.is_active(clock_ms) and hold.keeps(number) for hold in holds):
         return False
+    if retirement.through is None:
+        return retirement.author == record.origin  # only its writer may retire an epoch without a condition
     later = (name for name in disk.catalog.tables.names if name.startswith(f"spore-index/{stream}/{epoch}/"))
-    return retirement.through is None or all(position_of(name).number <= retirement.through for name in later)
+    return all(position_of(name).number <= retirement.through for name in later)
