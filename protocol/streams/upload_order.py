@@ -72,7 +72,9 @@ def uploading(view: StreamView, stream: str) -> Record | None:
     """Return the snapshot of a watched directory whose upload has begun and is unfinished, if there is one."""
     parts = unsent_of(view, stream)
     begun = _begun(view, _finishable(view, _uploads(view, stream, parts))) if parts else None
-    return begun.index if begun else None
+    if begun is None or not all(view.backlog.has_bytes(pending.record.digest) for pending in begun.unsent):
+        return None  # an upload whose file is lost would never finish, and its snapshot would never be pruned
+    return begun.index
 
 
 def unsent_of(view: StreamView, stream: str) -> Parts:

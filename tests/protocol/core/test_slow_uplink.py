@@ -15,7 +15,7 @@ from protocol.shares.records import Share
 from protocol.streams import holding, making_space, save_retention
 from protocol.streams.sharing import ShareWriter
 from protocol.streams.summary import Summary
-from protocol.streams.upload_order import PATIENCE_MS
+from protocol.streams.upload_order import PATIENCE_MS, uploading
 from protocol.transfers.leftovers import SETTLE_MS
 from protocol.values import OfferItem
 from tests.protocol.core.test_history import Run
@@ -170,6 +170,15 @@ def test_a_save_whose_files_cannot_be_read_does_not_keep_its_turn():
         offered.update(run.offered())
         run.bench.tick(10_000)
     assert offered == {1, 2}
+
+
+def test_a_begun_save_whose_file_cannot_be_read_no_longer_counts_as_being_uploaded():
+    run = Trainer()
+    index = run.saves_step(1)
+    run.sends()
+    assert uploading(run.view, STREAM) == index
+    run.bench.done(e.Withdrawn(private(10), "input/output error"))
+    assert uploading(run.view, STREAM) is None
 
 
 def test_a_save_whose_file_was_given_up_is_retired_and_its_upload_cancelled():
