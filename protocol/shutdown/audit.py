@@ -162,6 +162,11 @@ class AuditRun:
     def _is_here(self, record: Record) -> bool:
         return record.digest in self._represented or self._can_send(record)
 
+    def _is_in_group(self, record: Record) -> bool:
+        """Whether a node that ends with this one has a copy. It may have received it after its own audit listed all."""
+        holders = {held.node for held in self.backlog.copies_of(record.digest)}
+        return not self.ending.isdisjoint(holders - {self.ctx.node})
+
     def _can_send(self, record: Record) -> bool:
         return self.backlog.has_pending(record.digest) or bool(self.ctx.places(record.digest))
 
@@ -176,7 +181,7 @@ class AuditRun:
             return False
         kept = (r for r in ctx.catalog.sharers(record.digest) if not self.retention.beyond(r))
         other = record if ctx.knows_record(record) and not self.retention.beyond(record) else next(kept, None)
-        if other is not None and self._is_here(other):
+        if other is not None and (self._is_here(other) or self._is_in_group(other)):
             item.record = other
             return False
         del self._items[record.digest]

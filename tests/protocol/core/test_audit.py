@@ -141,6 +141,13 @@ def test_a_fleet_of_ephemeral_nodes_gets_a_qualified_yes_or_needs_its_bucket():
     assert [each.needs_bucket for each in report.shortfalls] == [True]
 
 
+def test_data_that_moves_to_another_node_of_the_group_during_the_audit_is_not_safe():
+    alpha, _ = holding_node(THREE, holders=("beta",))
+    audit = Auditing(alpha, silent=["gamma"], ending=("beta",))
+    alpha.done(e.Withdrawn(place(PATH, 1), "deleted", removed=True))
+    assert len(reasons(audit.run())) == 1
+
+
 def test_nodes_that_end_together_do_not_count_for_each_other():
     alpha, _ = holding_node(THREE, holders=("beta",))
     assert len(reasons(Auditing(alpha, having=["beta"], ending=("b*",)).run())) == 1
