@@ -156,7 +156,8 @@ class Releases:
 
     def _is_replica(self, digest: Digest) -> bool:
         """Whether another node's version has this digest, so that our spooled file may be a replica of that version."""
-        return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
+        sharers = () if self.ctx.excluded else self.ctx.catalog.sharers(digest)
+        return any(record.origin != self.ctx.node for record in sharers)
 
     def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
         """Delete our spooled copies of a file that its user deleted. Defer that if its holders may be destroyed."""

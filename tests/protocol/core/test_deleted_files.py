@@ -7,7 +7,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.fleet import Kind
+from protocol.fleet import Host, Kind
 from protocol.gossip.members import AUDITED_MS
 from protocol.names import rescued_path
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
@@ -49,14 +49,15 @@ def test_a_file_deleted_before_it_is_replicated_is_not_recreated(source: f.Sourc
     assert alpha.catalog.places(made.digest) == ()
 
 
-def test_the_copy_of_a_deleted_file_stays_while_it_is_a_replica_of_another_nodes_version() -> None:
-    alpha = ready()
+@pytest.mark.parametrize("is_excluded", [False, True])
+def test_the_copy_of_a_deleted_file_stays_while_it_is_a_replica_of_another_nodes_version(is_excluded: bool) -> None:
+    hosts = fleet(Host("alpha", address="alpha:7946", excluded=is_excluded), kinds=FLEET.kinds)
+    alpha = Bench(of=hosts).boot().connect("beta", "gamma")
     made = alpha.accepted(NAME, 5, source=f.PrivateCopy(private(5)))
     alpha.told("beta", record("npz/training/same.npz", 5))
     alpha.done(e.Withdrawn(place(PATH, 5), "deleted", removed=True))
-    effects = acknowledged(alpha, made)
-    assert only(effects, f.Unlink) == []
-    assert private(5) in alpha.catalog.places(made.digest)
+    acknowledged(alpha, made)
+    assert (private(5) in alpha.catalog.places(made.digest)) != is_excluded
 
 
 @SOURCES
