@@ -72,9 +72,7 @@ def uploading(view: StreamView, stream: str) -> Record | None:
     """Return the snapshot of a watched directory whose upload has begun and is unfinished, if there is one."""
     parts = unsent_of(view, stream)
     begun = _begun(view, _finishable(view, _uploads(view, stream, parts))) if parts else None
-    if begun is None or not all(view.backlog.has_bytes(pending.record.digest) for pending in begun.unsent):
-        return None  # an upload whose file is lost would never finish, and its snapshot would never be pruned
-    return begun.index
+    return begun.index if begun else None
 
 
 def unsent_of(view: StreamView, stream: str) -> Parts:
@@ -172,9 +170,14 @@ def _begun(view: StreamView, uploads: Sequence[Upload]) -> Upload | None:
     for upload in uploads[:sent_at]:
         count = _begun_count(view, upload, sent)
         rank = (count, -len(upload.unsent))
-        if count and (best is None or rank > best_rank):
+        if count and (best is None or rank > best_rank) and _has_files(view, upload):
             best, best_rank = upload, rank
     return best
+
+
+def _has_files(view: StreamView, upload: Upload) -> bool:
+    """Whether an upload can finish. One whose file is lost stays pending, in case the disk returns."""
+    return all(view.backlog.has_bytes(pending.record.digest) for pending in upload.unsent)
 
 
 def _begun_count(view: StreamView, upload: Upload, sent: Record | None) -> int:

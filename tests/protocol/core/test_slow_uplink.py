@@ -179,6 +179,9 @@ def test_a_begun_save_whose_file_cannot_be_read_no_longer_counts_as_being_upload
     assert uploading(run.view, STREAM) == index
     run.bench.done(e.Withdrawn(private(10), "input/output error"))
     assert uploading(run.view, STREAM) is None
+    later = run.saves_step(2)
+    run.bench.core.backlog.of(digest(20))[0].was_taken = True
+    assert uploading(run.view, STREAM) == later
 
 
 def test_a_save_whose_file_was_given_up_is_retired_and_its_upload_cancelled():
