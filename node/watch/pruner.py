@@ -71,7 +71,7 @@ class Pruner:
         await retiring.retire(context, stream, events, retiring.NO_RULE, self._writer.state.skipped)
         if abandoned:
             surplus = upkeep.surplus_among(view, history[0], abandoned, policy(history))
-            events = pruning.retire_snapshots(view, stream, surplus, history[0])
+            events = pruning.retire_snapshots(view, stream, surplus, self._writer.state.acknowledged(history[0]))
             await retiring.retire(context, stream, events, retiring.ABANDONED)
         if not history or view.is_durable(history[0]):
             self.alert = ""

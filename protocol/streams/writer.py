@@ -205,6 +205,10 @@ class EpochWriter:
         """Whether a snapshot belongs to the epoch that this writer is writing."""
         return position_of(index.name).epoch == self.epoch
 
+    def acknowledged(self, durable: Record) -> Record | None:
+        """Return a durable snapshot if this writer wrote it. A restart forgets who acknowledged inherited parts."""
+        return durable if self.has_written(durable) else None
+
     def abandon(self) -> None:
         """Give up the snapshot that was being built, so that its parts may be pruned."""
         self._unindexed = set()

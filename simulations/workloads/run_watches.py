@@ -174,7 +174,7 @@ class RunWatch:
         if branches:
             self.node.count_hit("run_branch_abandoned")
             surplus = upkeep.surplus_among(view, history[0], branches, policy(history))
-            accepted((yield pruning.retire_snapshots(view, stream, surplus, history[0])))
+            accepted((yield pruning.retire_snapshots(view, stream, surplus, self.writer.acknowledged(history[0]))))
         if history and not view.is_durable(history[0]):
             yield from self._make_space()
 

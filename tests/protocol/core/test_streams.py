@@ -392,6 +392,14 @@ def test_a_writer_keeps_its_record_of_a_part_while_another_epochs_snapshot_inher
     assert alpha.contents() == [3, 104]
 
 
+def test_a_new_writer_does_not_rely_on_the_inherited_parts_of_an_earlier_one():
+    bench, parent = after_beta()
+    alpha = Writing(bench, parent)
+    index = alpha.save(103, 3)
+    assert alpha.writer.acknowledged(index) == index
+    assert EpochWriter(alpha.view, STREAM, Random(2), index).acknowledged(index) is None
+
+
 def test_ephemeral_holders_that_return_must_still_acknowledge_an_inherited_part():
     bench, parent = after_beta()
     alpha = Writing(bench, parent)
