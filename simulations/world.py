@@ -64,6 +64,10 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
+def _is_catching_up(node: SimNode) -> bool:
+    return node.is_recent and node.clock_ms() < node.core.anti_entropy._hurry_until_ms
+
+
 class World:
     def __init__(self, options: Options, fleet: Fleet, seed: int, keep_trace: int = 0) -> None:
         self.options = options
@@ -246,6 +250,7 @@ class World:
     def _unconverged(self) -> list[str]:
         living = self.verdict.living()
         problems = self.verdict.unconverged() or self.inspection.membership(living)
+        problems = problems or [f"{node.name} is catching up for a command" for node in living if _is_catching_up(node)]
         problems = problems or (self.trainers.unconverged() if self.trainers else [])
         problems = problems or self.writers.unconverged(living) or self.jobs.unconverged(living)
         return problems or self.runs.unconverged(living)
