@@ -17,7 +17,8 @@ from tests.support.mapped_files import Mapping, write_through_mapping
 FILES = ("values", "table.h5", "sub/replay.memmap", "sub/blob")
 LOGS = ("train.log", "stdout", "sub/train.log.0", "progress")
 JOURNAL_MODES = ("WAL", "DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF")
-SIZES = (1, 100, 5_000, 70_000, 70_000, PACKED_BYTES_MAX + 1)
+# A single byte in table.h5 could be the start of a signature, and spore rightly calls such a file cut off.
+SIZES = (9, 100, 5_000, 70_000, 70_000, PACKED_BYTES_MAX + 1)
 
 
 class Writers:
