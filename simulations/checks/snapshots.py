@@ -62,7 +62,7 @@ class SnapshotRules:
     def reported_durable(self, index: Record) -> None:
         """Check that every part has its copies now, or had them until a loss that has not reached the writer.
 
-        A user who deletes the stream on a holder destroys that holder's copy like a fault.
+        A user who deletes the stream destroys, like a fault, the copy of each holder that learns of it.
         """
         snapshot, oracle = self.snapshots[index.name], self.oracle
         if snapshot.promised or snapshot.released:
@@ -83,14 +83,15 @@ class SnapshotRules:
             snapshot.released |= is_replaced and distance >= keep
             is_replaced = is_replaced or self._was_replicated(snapshot, head)
 
-    def deleting(self, stream: str, disk: LocalDisk, store: StoreDisk) -> None:
+    def deleting(self, stream: str, disk: LocalDisk) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""
         last: dict[str, int] = {}
         for name in (name for name in disk.catalog.tables.names if is_composite(name) and called(name) == stream):
             epoch, number = position_of(name)
             last[epoch] = max(number, last.get(epoch, -1))
-            for digest in filter(store.holds, (record.digest for record in disk.catalog.versions(name))):
-                self._deleted_on.setdefault(digest, set()).add(store)
+            for record in disk.catalog.versions(name):  # the deletion may reach any holder before the writer
+                holders = {store for store in self.oracle.distinct_stores() if store.holds(record.digest)}
+                self._deleted_on.setdefault(record.digest, set()).update(holders)
         for snapshot in self.snapshots.values():
             snapshot.released |= snapshot.position.number <= last.get(snapshot.position.epoch, -1)
 
