@@ -164,8 +164,8 @@ class AuditRun:
 
     def _is_in_group(self, record: Record) -> bool:
         """Whether a node that ends with this one has a copy. It may have received it after its own audit listed all."""
-        holders = {held.node for held in self.backlog.copies_of(record.digest)}
-        return not self.ending.isdisjoint(holders - {self.ctx.node})
+        copies = self.backlog.copies_of(record.digest)
+        return any(held.node in self.ending and held.node != self.ctx.node for held in copies)
 
     def _can_send(self, record: Record) -> bool:
         return self.backlog.has_pending(record.digest) or bool(self.ctx.places(record.digest))

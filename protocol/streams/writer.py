@@ -34,7 +34,7 @@ from protocol.names import called, is_composite
 from protocol.streams import pruning, upload_order
 from protocol.streams.skipping import skipped_among
 from protocol.streams.view import Epoch, StreamView
-from protocol.values import ROTATED_MARK, STAND_IN, Digest, Record, State
+from protocol.values import ROTATED_MARK, STAND_IN, Digest, Record, RecordKey, State
 
 MODE = 0o600  # only the agent reads parts; whoever assembles them checks the user's permissions
 NUMBER_MAX = 1 << 31  # a name has eight hexadecimal digits; the writer starts a new epoch long before they run out
@@ -250,10 +250,7 @@ class EpochWriter:
         pruned = continued if durable < len(ours) else {}
         others = (epoch for epoch in epochs.values() if epoch.name != self.epoch)
         spared = {d for epoch in others for d in pruning.inherited_by(epoch, pruned.get(epoch.name, -1), kept)}
-        # This epoch's record may be the only one that the holders know, because it may have replaced the source's.
-        sources = [number for number, record in own.records.items() if record.digest in spared]
-        staying = {number: index for number, index in own.indexes.items() if index.key in kept}
-        needed = pruning.needed_by(staying, [*self._unindexed, *sources])
+        needed = self._needed_in(own, kept, spared)
         events = []
         if own.records:
             retirement = Retirement(self._next, needed, ended=ended, after=self._after)
@@ -265,6 +262,16 @@ class EpochWriter:
         for epoch, last in (dict.fromkeys(earlier, -1) | pruned).items():
             events += pruning.retire_foreign(self.view, self.stream, epochs[epoch], last, kept, spared)
         return events
+
+    def _needed_in(self, own: Epoch, kept: Collection[RecordKey], spared: Collection[Digest]) -> Numbers:
+        """Return the numbers of this writer's epoch that stay.
+
+        They include the parts that other epochs inherit (`spared`). This epoch's record of such a part may be the only
+        one that its holders know, because it may have replaced that of the source.
+        """
+        staying = {number: index for number, index in own.indexes.items() if index.key in kept}
+        sources = [number for number, record in own.records.items() if record.digest in spared]
+        return pruning.needed_by(staying, self._unindexed.union(sources))
 
     def _restore_points(self, ours: Sequence[Record], durable: int) -> list[int]:
         """Return the positions in `ours`, which is newest first, of the snapshots that a user may rely on.
