@@ -129,8 +129,8 @@ class Releases:
                 self._forget(private)
 
     def _forget(self, private: tuple[Place, ...]) -> None:
-        """Delete private copies, or defer those that are still needed."""
-        places = tuple(place for place in private if not self._protects(place))
+        """Delete private copies, or defer those that are still needed, also by a put that is being committed."""
+        places = tuple(place for place in private if not (self._protects(place) or self.ctx.coming(place.digest)))
         self._protected |= dict.fromkeys(place.digest for place in private if place not in places)
         if places:
             self.publications.forget(places, lambda: self._remove_private(places))

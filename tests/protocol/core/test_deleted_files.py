@@ -60,6 +60,17 @@ def test_the_copy_of_a_deleted_file_stays_while_it_is_a_replica_of_another_nodes
     assert (private(5) in alpha.catalog.places(made.digest)) != is_excluded
 
 
+def test_a_private_copy_that_a_put_in_flight_needs_stays_in_the_manifest() -> None:
+    alpha = ready()
+    first = alpha.accepted(NAME, 5, source=f.PrivateCopy(private(5)))
+    alpha.receipt("beta", first)
+    alpha.handle(alpha.put("npz/training/b.npz", 5, source=f.PrivateCopy(private(5))))
+    alpha.core.backlog.drop(first.key)
+    alpha.core.releases.on_settled(first)
+    alpha.settle()
+    assert private(5) in alpha.catalog.places(first.digest)
+
+
 @SOURCES
 def test_a_file_deleted_before_a_restart_is_not_recreated(source: f.Source) -> None:
     before = ready()
