@@ -33,13 +33,8 @@ def durable_losses(oracle: Oracle) -> tuple[Loss, ...]:
 
 
 def judge_storm(oracle: Oracle) -> None:
-    """Losing ephemeral machines must not lose a replicated artifact, unless a holder was restored from an old image.
-
-    An artifact that became durable while no persistent node accepted replicas is exempt.
-    """
+    """Losing ephemeral machines must not lose a replicated artifact, unless a holder was restored from an old image."""
     for record in _lost(oracle):
-        if record.key in oracle.left_to_ephemerals:
-            continue
         holders = _holders(oracle, record)
         set_back = [node for node in oracle.were_set_back if record.digest in oracle.stores[node].held_since]
         copies = oracle.kept(record) - oracle.count_former_holders(record)

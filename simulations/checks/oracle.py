@@ -91,7 +91,6 @@ class Oracle(retention.History):
         self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
         self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: versions that a rejoining node brought back
         self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
-        self.left_to_ephemerals: set[RecordKey] = set()  # became durable while no persistent node accepted replicas
         self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
         self.documents: dict[str, tuple[Record, ...]] = {}  # the bucket's snapshots, by the name of their index
@@ -385,8 +384,6 @@ class Oracle(retention.History):
             return
         if self.rests_in_bucket(record.digest):
             return
-        if self._do_persistent_nodes_refuse():
-            self.left_to_ephemerals.add(record.key)
         is_users_file = isinstance(self.disks[node].wal[record.key].source, Referenced)
         was_changed = record.digest in self.stores[node].by_user
         is_given_up = self._may_release_for_space(node, record.digest)
@@ -395,13 +392,6 @@ class Oracle(retention.History):
         if self.kept(record) < needed and not self.superseded(record) and not broken:
             have = f"{self.kept(record)} of {needed} required remote copies"
             self.violation(f"{node} released {record.name} from its WAL with {have}")
-
-    def _do_persistent_nodes_refuse(self) -> bool:
-        """Whether each persistent node has itself announced that it accepts no replicas, as on a full disk."""
-        hosts = {node: self.fleet.host(node) for node in self.stores}
-        persistent = {node for node, host in hosts.items() if not (host.ephemeral or host.excluded)}
-        rows = [self.disks[node].catalog.member(node) for node in persistent]
-        return bool(rows) and all(row is not None and not row.accepting for row in rows)
 
     def _may_release_for_space(self, node: NodeId, digest: Digest) -> bool:
         """Whether a trainer has deleted this content and needs its space, or `_is_given_up` has checked its unlink."""
