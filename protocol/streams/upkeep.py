@@ -110,4 +110,4 @@ def tidy(view: StreamView, stream: str) -> list[Declare]:
     kept = policy(history)
     surplus = [index for index in history if index not in kept]
     surplus += surplus_among(view, head, branches, kept)
-    return pruning.retire_snapshots(view, stream, surplus, head)
+    return pruning.retire_snapshots(view, stream, surplus)
