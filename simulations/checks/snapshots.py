@@ -41,12 +41,22 @@ class TrueSnapshot:
             each = each.parent
 
 
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """A user's deletion of a stream, as it concerns one part: who retired which epoch, and who had the part then."""
+
+    node: NodeId
+    at_ms: int
+    retirement: str
+    holders: frozenset[StoreDisk]
+
+
 class SnapshotRules:
     def __init__(self, oracle: Oracle) -> None:
         self.oracle = oracle
         self.snapshots: dict[str, TrueSnapshot] = {}  # by the name of the index
         self.digests: set[Digest] = set()  # of all parts and indexes
-        self._deleted_on: dict[Digest, set[StoreDisk]] = {}  # the holders on which a user deleted a part's stream
+        self._deletions: dict[Digest, list[Deletion]] = {}  # of the streams that have this part
 
     # --- what writers and users do ---
 
@@ -70,7 +80,7 @@ class SnapshotRules:
         snapshot.promised, own = True, oracle.stores[snapshot.writer]
         for digest in snapshot.digests:
             holders = {store for store in oracle.distinct_stores() if store is not own and store.holds(digest)}
-            lost = self._destroyed(digest) | self._deleted_on.get(digest, set())
+            lost = self._destroyed(digest) | self._deleted_on(digest)
             unnoticed = lost & oracle.countable(snapshot.writer, digest)
             count = len((holders | unnoticed) - {own})
             if count < oracle.needed(index) and not oracle.rests_in_bucket(digest):
@@ -83,17 +93,31 @@ class SnapshotRules:
             snapshot.released |= is_replaced and distance >= keep
             is_replaced = is_replaced or self._was_replicated(snapshot, head)
 
-    def deleting(self, stream: str, disk: LocalDisk) -> None:
+    def deleting(self, stream: str, node: NodeId) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""
+        disk, now_ms = self.oracle.disks[node], self.oracle.schedule.now_ms
         last: dict[str, int] = {}
         for name in (name for name in disk.catalog.tables.names if is_composite(name) and called(name) == stream):
             epoch, number = position_of(name)
             last[epoch] = max(number, last.get(epoch, -1))
             for record in disk.catalog.versions(name):  # the deletion may reach any holder before the writer
-                holders = {store for store in self.oracle.distinct_stores() if store.holds(record.digest)}
-                self._deleted_on.setdefault(record.digest, set()).update(holders)
+                holders = frozenset(store for store in self.oracle.distinct_stores() if store.holds(record.digest))
+                deletion = Deletion(node, now_ms, retirement_name(stream, epoch), holders)
+                self._deletions.setdefault(record.digest, []).append(deletion)
         for snapshot in self.snapshots.values():
             snapshot.released |= snapshot.position.number <= last.get(snapshot.position.epoch, -1)
+
+    def _deleted_on(self, digest: Digest) -> set[StoreDisk]:
+        """Return the holders of a part that have committed a user's deletion of its stream."""
+        oracle = self.oracle
+        stores = set()
+        for deletion in self._deletions.get(digest, ()):
+            written = (key for key in oracle.by_name.get(deletion.retirement, {}) if key.origin == deletion.node)
+            keys = {key for key in written if oracle.first_ms.get(key, -1) >= deletion.at_ms}
+            for node, store in oracle.stores.items():
+                if store in deletion.holders and not keys.isdisjoint(oracle.committed_by(node)):
+                    stores.add(store)
+        return stores
 
     def _was_retired_elsewhere(self, snapshot: TrueSnapshot, index: Record) -> bool:
         """Whether a snapshot had its copies, and another node has pruned it without its writer's knowledge."""

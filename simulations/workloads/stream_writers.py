@@ -122,7 +122,7 @@ class StreamWriters:
 
     def _delete(self, stream: str) -> None:
         for node in self.random.sample(ready := self._ready(), min(1, len(ready))):
-            self.rules.deleting(stream, node.disk)
+            self.rules.deleting(stream, node.name)
             node.count_hit("stream_deleted")
             run_program(node, declare(pruning.delete_stream(node.core.streams, stream)))
 
@@ -158,7 +158,7 @@ class StreamWriters:
                 if self.env.schedule.now_ms - written_ms < self._expiry_ms:
                     self.oracle.violation(f"{node.name} deletes {stream} as expired, and it has a recent snapshot")
                 node.count_hit("stream_expired")
-                self.rules.deleting(stream, node.disk)
+                self.rules.deleting(stream, node.name)
                 run_program(node, declare(pruning.delete_stream(view, stream)))
                 for job in self.jobs:
                     job.closing |= job.stream == stream
