@@ -128,7 +128,9 @@ class NodeCore:
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
-        self.sweep = Sweep(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction)
+        self.sweep = Sweep(
+            ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction, self.releases
+        )
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
         custody = Custody(self.streams, self.rumors, self.acceptance.declare)

@@ -20,6 +20,7 @@ from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import SMALL_BYTES
+from protocol.transfers.release import Releases
 from protocol.values import Holding, NodeId, Record, State
 
 PAGE = 500  # records per event: 10 ms of work if none needs attention
@@ -44,6 +45,7 @@ class Sweep:
         inbound: Inbound,
         repair: Repair,
         eviction: Eviction,
+        releases: Releases,
     ) -> None:
         self.ctx = ctx
         self.members = members
@@ -52,6 +54,7 @@ class Sweep:
         self.inbound = inbound
         self.repair = repair
         self.eviction = eviction
+        self.releases = releases
         self.series = inbound.policy.series
         self._running = 0  # the operation number of the running sweep, 0 when none runs
         self._op = 0
@@ -140,6 +143,7 @@ class Sweep:
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)
             self.eviction.consider(record, holdings)
+            self.releases.on_swept(record)
             return self._in_order(record, holdings)
         return True
 

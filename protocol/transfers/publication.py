@@ -172,8 +172,9 @@ class Publications:
 
         That applies in the store where the version was written, if a peer sends it back or it was put from that path.
         The exceptions are a damaged file, a version that replaces a removed one or a replica, and `spore get --here`.
+        An excluded node writes only private files.
         """
-        paths = self.policy.paths(record)
+        paths = [] if self.ctx.excluded else self.policy.paths(record)
         is_repair = self._repairs.pop(record.key, True) is None
         if is_repair or record.key in self._followed or not (received or PUT_FROM_ROOT_MARK in record.meta):
             return paths
@@ -247,7 +248,7 @@ class Publications:
         places = [self._marked(record, place) for record, place in event.done]
         places += [place for _, place in event.moved]
         records = [record for record, _ in event.done]
-        stated = [record.digest for record in records] + self._adopted(event)
+        stated = [] if self.ctx.excluded else [record.digest for record in records] + self._adopted(event)
         holdings = tuple(self.ctx.holding(digest, True) for digest in dict.fromkeys(stated))
         holdings += tuple(self.ctx.holding(digest, False) for digest in self._displaced(event))
         # A record that was dropped meanwhile is committed again, so that retention finds its file and deletes both.

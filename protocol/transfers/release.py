@@ -39,8 +39,9 @@ class Releases:
     def on_settled(self, record: Record, removed: Place | None = None) -> None:
         """Clean up after a version has become durable.
 
-        Data from the CLI is published before its WAL entry is released. The private copy of a watched file is deleted,
-        and an excluded node keeps nothing. A file that its user has `removed` is not recreated.
+        Data from the CLI is published before its WAL entry is released. The private copy of a watched file is deleted.
+        An excluded node keeps only a copy that no other persistent node has. A file that its user has `removed` is not
+        recreated.
         """
         places = self.ctx.catalog.places(record.digest)
         private = _spooled(places)
@@ -49,28 +50,39 @@ class Releases:
             return
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
-            if not self._is_replica(record.digest):
-                self._delete_removed(record, removed, private)
+            self._delete_removed(record, removed, private)
             return
         if self._was_deleted_from_root(record, places):
             self._release(record)
             if len(private) < len(places):
                 self._forget(private)
-            elif private and not self._is_replica(record.digest):
+            elif private:
                 self._delete_removed(record, removed, private)
             return
+        if self.ctx.excluded:
+            self._settle_excluded(record, places)
+            return
         unnamed = not places or self.publications.lacks_name(record, places)
-        if not self.ctx.excluded and unnamed and not (private and self._needed_privately(record)):
+        if unnamed and not (private and self._needed_privately(record)):
             self.publications.publish_later(record)
             return
         self._release(record)
-        if self.ctx.excluded or (len(private) < len(places) and not self._needed_privately(record)):
+        if len(private) < len(places) and not self._needed_privately(record):
             self._forget(private)
+
+    def _settle_excluded(self, record: Record, places: tuple[Place, ...]) -> None:
+        """Delete an excluded node's copy, unless it must be kept. Content from the WAL then gets a private file."""
+        if not places and self._is_only_persistent_copy(record):
+            self.publications.publish_later(record)
+            return
+        self._release(record)
+        if not self._must_keep_excluded(places):
+            self._forget(_spooled(places))
 
     def _settle_part(self, record: Record, places: tuple[Place, ...]) -> None:
         """Keep a durable part of a stream as a private file, unless its writer can read it again from its source."""
         is_needed = self._is_only_persistent_copy(record)
-        disposable = (ROTATED_MARK in record.meta and not is_needed) or self.ctx.excluded
+        disposable = (ROTATED_MARK in record.meta or self.ctx.excluded) and not is_needed
         if not (places or disposable or INHERITED_MARK in record.meta):
             self.publications.publish_later(record)  # its only bytes are in the WAL
             return
@@ -80,15 +92,30 @@ class Releases:
         ours = ours and not self.ctx.coming(record.digest)  # such as another host's record of an equal file
         is_replica = any(place.published for place in places)  # only eviction deletes it, after asking the holders
         is_spare = ours and not is_needed and not is_replica
-        if (private := _spooled(places)) and (is_spare or self.ctx.excluded):
+        if self.ctx.excluded:
+            is_spare = not self._must_keep_excluded(places)
+        if (private := _spooled(places)) and is_spare:
             self._delete_removed(record, None, private)
 
     def _is_only_persistent_copy(self, record: Record) -> bool:
-        """Whether this node is persistent and every holder is ephemeral, so that all may be preempted at once."""
-        if self.ctx.scope is not None or self.backlog.members.is_ephemeral(self.ctx.node):
+        """Whether this node is persistent and no other holder is, so that all of those may be preempted at once."""
+        if not self._is_persistent() or self.backlog.is_backed_up(record):
             return False
-        holders = self.backlog.receipts(record).values()
-        return bool(holders) and all(self.backlog.members.is_ephemeral(holder.node) for holder in holders)
+        return all(self.backlog.members.is_ephemeral(holder.node) for holder in self.backlog.receipts(record).values())
+
+    def _is_persistent(self) -> bool:
+        return self.ctx.scope is None and not self.backlog.members.is_ephemeral(self.ctx.node)
+
+    def _must_keep_excluded(self, places: tuple[Place, ...]) -> bool:
+        """Whether an excluded node's spooled files of one digest are the only persistent copy that it can rely on."""
+        if not places or len(_spooled(places)) < len(places) or not self._is_persistent():
+            return False
+        digest, members = places[0].digest, self.backlog.members
+        if all(map(self.backlog.is_backed_up, self.ctx.catalog.sharers(digest))):
+            return False
+        holders = [held.node for held in self.backlog.copies_of(digest) if members.maintains(held.node, held.store)]
+        alive = [node for node in holders if members.is_alive(node)]
+        return all(members.is_ephemeral(node) or members.was_audited(node) for node in alive)
 
     def _release(self, record: Record) -> None:
         self.ctx.adopted.pop(record.key, None)
@@ -111,6 +138,14 @@ class Releases:
         """Schedule the deletion of a spooled copy of data that is already durable, which nothing else cleans up."""
         self._protected[digest] = None
 
+    def on_swept(self, record: Record) -> None:
+        """On an excluded node, delete a kept copy that another persistent node has by now."""
+        if not (self.ctx.excluded and self._is_persistent()) or self.backlog.has_pending(record.digest):
+            return
+        places = tuple(self.ctx.places(record.digest))
+        if _spooled(places) and self._stays_durable(record) and not self._must_keep_excluded(places):
+            self._forget(_spooled(places))
+
     def _needed_privately(self, record: Record) -> bool:
         """Whether the spooled copy must be kept because it is the only file of a database snapshot."""
         return is_snapshot(self.ctx.kind(record.name), record)
@@ -124,8 +159,11 @@ class Releases:
             del self._protected[digest]
             places = self.ctx.catalog.places(digest)
             private = _spooled(places)
-            needed = any(map(self._needed_privately, sharers))
-            if private and not needed and (self.ctx.excluded or len(private) < len(places)):
+            if self.ctx.excluded:
+                is_spare = not self._must_keep_excluded(places)
+            else:
+                is_spare = len(private) < len(places) and not any(map(self._needed_privately, sharers))
+            if is_spare:
                 self._forget(private)
 
     def _forget(self, private: tuple[Place, ...]) -> None:
@@ -161,6 +199,8 @@ class Releases:
 
     def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
         """Delete our spooled copies of a file that its user deleted. Defer that if its holders may be destroyed."""
+        if self._is_replica(record.digest):
+            return
         audited = any(self.backlog.members.was_audited(c.node) for c in self.backlog.receipts(record).values())
         if audited and not self._stays_durable(record):
             self.deletions.postponed[record] = removed

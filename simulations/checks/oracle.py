@@ -582,9 +582,11 @@ class Oracle(retention.History):
             self.violation(f"{node} reserved space up to {used_bytes} bytes, over its cap of {cap_bytes}")
 
     def publishing(self, node: NodeId, effect: Publish) -> None:
-        if self.fleet.host(node).excluded:
-            self.violation(f"{node} is excluded from sync and publishes {effect.items[0].record.name}")
         for item in effect.items:
+            is_own = item.record.origin == node or item.record.key in self.disks[node].wal
+            is_own_private_file = is_own and not (item.path or item.beside)
+            if self.fleet.host(node).excluded and not is_own_private_file:
+                self.violation(f"{node} is excluded from sync and publishes {item.record.name}")
             if is_composite(item.record.name) and (item.path or item.beside):
                 self.violation(f"{node} publishes {item.record.name} at {item.path or item.beside}")
 
