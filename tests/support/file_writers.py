@@ -17,8 +17,9 @@ from tests.support.mapped_files import Mapping, write_through_mapping
 FILES = ("values", "table.h5", "sub/replay.memmap", "sub/blob")
 LOGS = ("train.log", "stdout", "sub/train.log.0", "progress")
 JOURNAL_MODES = ("WAL", "DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF")
+SIZES = (1, 100, 5_000, 70_000, 70_000, PACKED_BYTES_MAX + 1)
 # A single byte in table.h5 could be the start of a signature, and spore rightly calls such a file cut off.
-SIZES = (9, 100, 5_000, 70_000, 70_000, PACKED_BYTES_MAX + 1)
+TABLE, TABLE_BYTES_MIN = "table.h5", 9
 
 
 class Writers:
@@ -93,8 +94,12 @@ class Writers:
                 found[name] = hashlib.sha256(path.read_bytes()).digest()
         return found
 
-    def _bytes(self) -> bytes:
-        return self._chance.randbytes(self._chance.choice(SIZES))
+    def _size(self, path: Path) -> int:
+        size = self._chance.choice(SIZES)
+        return max(size, TABLE_BYTES_MIN) if path.name == TABLE else size
+
+    def _bytes(self, path: Path) -> bytes:
+        return self._chance.randbytes(self._size(path))
 
     def _open(self, path: Path) -> BinaryIO:
         if path not in self._files:
@@ -108,21 +113,23 @@ class Writers:
 
     def _write(self, path: Path) -> None:
         self._close(path)
-        path.write_bytes(self._bytes())
+        path.write_bytes(self._bytes(path))
 
     def _append(self, path: Path) -> None:
         with path.open("ab") as file:
-            file.write(self._bytes())
+            file.write(self._bytes(path))
 
     def _truncate(self, path: Path) -> None:
         self._close(path)
-        os.truncate(path, self._chance.choice(SIZES))
+        os.truncate(path, self._size(path))
 
     def _rename(self, path: Path) -> None:
         """Move a file over another one, and write a new one in its place."""
         other = self.top / self._chance.choice(FILES)
         self._close(path)
         self._close(other)
+        if other.name == TABLE and path.stat().st_size < TABLE_BYTES_MIN:
+            os.truncate(path, TABLE_BYTES_MIN)
         path.rename(other)
         self._write(path)
 
