@@ -19,7 +19,7 @@ from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Goodbye, Unsafe
 from protocol.replication.pending import ReplicationBacklog
 from protocol.shutdown.evacuation import Evacuation
-from protocol.values import Digest, NodeId, Presence
+from protocol.values import Digest, NodeId, Presence, Record
 
 CHECK_MS = 50  # between checks whether the final flush is complete
 NAMED_MAX = 50  # artifacts of a leaving peer that we log; `spore risk --cluster` lists all
@@ -136,7 +136,7 @@ class Shutdown:
 
     def exit_now(self) -> None:
         """Exit without a flush and without a message to the peers."""
-        self._exit(Exit(self.exit_report().unsafe))
+        self._exit(Exit(self._unsafe()))
 
     def _exit(self, report: Exit) -> None:
         if not self._exited:
@@ -145,8 +145,10 @@ class Shutdown:
 
     def exit_report(self) -> Exit:
         """Return this node's versions that are not durable, and the report of the evacuation."""
-        unsafe = tuple(pending.record for pending in self.backlog.at_risk())
-        return Exit(unsafe, self.evacuation.farewell())
+        return Exit(self._unsafe(), self.evacuation.farewell())
+
+    def _unsafe(self) -> tuple[Record, ...]:
+        return tuple(pending.record for pending in self.backlog.at_risk())
 
     def report_orphans(self, node: NodeId) -> None:
         """Log a warning if a node that went down had last reported artifacts that were not yet durable."""
