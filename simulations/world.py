@@ -65,7 +65,7 @@ def gc_disabled() -> Iterator[None]:
 
 
 def _is_catching_up(node: SimNode) -> bool:
-    return node.is_recent and node.clock_ms() < node.core.anti_entropy._hurry_until_ms
+    return node.is_recent and node.core.anti_entropy.is_hurrying(node.clock_ms())
 
 
 class World:

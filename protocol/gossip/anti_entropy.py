@@ -103,6 +103,10 @@ class AntiEntropy:
         for peer in self.members.sessions:
             self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
 
+    def is_hurrying(self, now_ms: int) -> bool:
+        """Whether a recent `catch_up` still causes extra comparisons."""
+        return now_ms < self._hurry_until_ms
+
     def level_with(self, since_ms: int) -> set[NodeId]:
         """Return the connected peers of which we have every row that they had at some time after `since_ms`."""
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
