@@ -368,26 +368,36 @@ class Verdict:
         return any(self._outdated_paths_of(node) for node in self.living())
 
     def _outdated_paths_of(self, node: SimNode) -> list[str]:
-        problems = [self._judge_path(node, path) for path in sorted(node.store.files)]
-        return [problem for problem in problems if problem]
+        problems = []
+        for path in sorted(node.store.files):
+            name = self._outdated_name(node, path)
+            if name is not None:
+                problems.append(f"{node.name} shows an older version of {name} at {path}")
+        return problems
 
-    def _judge_path(self, node: SimNode, path: str) -> str:
-        """Describe a replica's path that does not show the newest version that its store has. Otherwise return "".
+    def _outdated_name(self, node: SimNode, path: str) -> str | None:
+        """Return the name of a replica whose path does not show the newest version that its store has.
 
         A version that was put on this node gets its path only once it is durable.
         """
         catalog = node.disk.catalog
         place = catalog.place(path)
         if place is None or place.private or not node.store.is_intact(place) or not place.published:
-            return ""
+            return None
         if any(self.nodes[name].store is node.store for name in self.oracle.old_nodes):
-            return ""
+            return None
         sharers = dict.fromkeys(record.name for record in catalog.sharers(place.digest))
         outdated = [name for name in sharers if self._shows_older(node, name, place.digest)]
         names = [name for name in outdated if name in self._names_of(path, node.name)]
-        if names and not self._is_taken(node, path, place.digest):
-            return f"{node.name} shows an older version of {names[0]} at {path}"
-        return ""
+        if not names or self._is_taken(node, path, place.digest) or self._is_root_peers_put(node, path):
+            return None
+        return names[0]
+
+    def _is_root_peers_put(self, node: SimNode, path: str) -> bool:
+        """Whether the file is a user's own for the node on this root that accepted it from the command line."""
+        places = [peer.disk.catalog.place(path) for peer in self.living() if peer.store is node.store]
+        own = [place for place in places if place is not None and not place.published]
+        return any(map(node.store.is_intact, own))
 
     def _shows_older(self, node: SimNode, name: str, digest: Digest) -> bool:
         versions = [version for version in node.disk.catalog.versions(name) if version.state is State.LIVE]
