@@ -158,7 +158,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "exits without listing its unreplicated artifacts",
         "protocol/shutdown/sequence.py",
-        "        return Exit(unsafe, self.evacuation.farewell())",
+        "        return Exit(self._unsafe(), self.evacuation.farewell())",
         "        return Exit((), self.evacuation.farewell())",
         "tests/protocol/core/test_waiting.py seeds first-light",
     ),
