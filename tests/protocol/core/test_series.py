@@ -227,6 +227,13 @@ def test_a_newer_checkpoint_that_is_not_durable_supersedes_nothing() -> None:
     assert asked(swept(alpha)) == {}
 
 
+def test_a_copy_stays_if_a_newer_checkpoint_loses_a_copy_during_the_eviction() -> None:
+    alpha = holder(step(1), step(2), step(3))
+    assert asked(swept(alpha))
+    alpha.told("gamma", holding("gamma", 3, seq=NOW << 17, present=False))
+    assert confirms(alpha, 1, gamma=True, beta=True) == []
+
+
 def test_a_restarted_run_is_newer_than_an_old_one() -> None:
     old = [replace(step(number), hlc=step(1).hlc - number) for number in (9_000, 10_000)]
     alpha = holder(*old, step(1), step(2))
