@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import blake2b
 from random import Random
+from typing import NamedTuple
 
 from protocol.core import TICK_MS
 from protocol.fleet import Fleet
@@ -50,6 +51,14 @@ POLL_MS = 1_000  # the interval of convergence checks
 STEADY_MS = 6_000  # the cluster must stay converged this long
 GUEST_DISK_BYTES = 40 << 30
 LONG_STEADY_MS = 40_000  # traffic that comes in rare bursts is averaged over several of them
+
+
+class Totals(NamedTuple):
+    """What all nodes have sent and written up to a time."""
+
+    at_ms: int
+    sent_bytes: int
+    row_count: int
 
 
 @contextmanager
@@ -221,23 +230,39 @@ class World:
         self.inspection.judge()
 
     def settle(self) -> None:
-        """Run until the cluster stays converged or time runs out. If it is then idle, check that it sends little."""
+        """Run until the cluster stays converged or time runs out. If it is then idle, check that it sends little.
+
+        A late scan or an eviction can begin and end between two polls. The traffic is then measured again.
+        """
         end = self.schedule.now_ms + self.options.heal_ms_max
-        steady_since, sent_bytes, given_up = -1, 0, 0
+        steady: Totals | None = None
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
             if self.schedule.now_ms <= self.env.network.clogged_until_ms or self._unconverged():
-                steady_since = -1
-            elif steady_since < 0:
-                steady_since, sent_bytes = self.schedule.now_ms, self.env.network.bytes
-                given_up = self.oracle.reports.get("copy_given_up", 0)
-            elif self.schedule.now_ms - steady_since >= self._steady_ms():
-                self.settled_ms = steady_since
-                if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
-                    self.inspection.traffic(self.env.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
-                return
+                steady = None
+            elif steady is None:
+                steady = self._totals()
+            elif self.schedule.now_ms - steady.at_ms >= self._steady_ms():
+                self.settled_ms = steady.at_ms
+                if self._judge_traffic(steady, is_last=self.schedule.now_ms + 2 * LONG_STEADY_MS >= end):
+                    return
+                steady = self._totals()
         for problem in self._unconverged()[:10]:
             self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")
+
+    def _totals(self) -> Totals:
+        return Totals(self.schedule.now_ms, self.env.network.bytes, self.oracle.count_rows())
+
+    def _judge_traffic(self, before: Totals, is_last: bool) -> bool:
+        """Check the traffic since `before`. Returns False if nodes wrote rows, and it must be measured again."""
+        now = self._totals()
+        problem = self.inspection.traffic(now.sent_bytes - before.sent_bytes, now.at_ms - before.at_ms)
+        if problem is None or self.verdict.offers_in_vain():
+            return True
+        if now.row_count != before.row_count and not is_last:
+            return False
+        self.oracle.violation(problem)
+        return True
 
     def _steady_ms(self) -> int:
         """Return how long the cluster must stay converged. Its traffic is measured over that time."""

@@ -185,6 +185,10 @@ class Oracle(retention.History):
             if not holding.present:
                 self._retracted_ms[node, holding.store, holding.digest] = self.schedule.now_ms
 
+    def count_rows(self) -> int:
+        """Count the records and replica announcements that were ever written."""
+        return len(self.records) + len(self._authored)
+
     def committed_by(self, node: NodeId) -> dict[RecordKey, None]:
         """Every record that this node's manifest ever had."""
         return self._committed[node]

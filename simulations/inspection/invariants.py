@@ -191,10 +191,10 @@ class Inspection:
                 problems.append(f"{node.name} is wrong about who is alive: {', '.join(wrong[:5])}")
         return problems
 
-    def traffic(self, sent_bytes: int, during_ms: int) -> None:
+    def traffic(self, sent_bytes: int, during_ms: int) -> str | None:
+        """Describe the traffic of an idle cluster if it is too high."""
         rate = sent_bytes * 1000 / max(1, during_ms) / max(1, len([n for n in self.nodes.values() if n.up]))
-        if rate > IDLE_BYTES_PER_SECOND:
-            self._violation(f"an idle node sends {rate:.0f} bytes a second")
+        return f"an idle node sends {rate:.0f} bytes a second" if rate > IDLE_BYTES_PER_SECOND else None
 
     def judge(self) -> None:
         for name in self._names[:NODES_AT_END]:

@@ -89,10 +89,20 @@ def test_a_node_with_a_wrong_membership_view_is_reported(world: World) -> None:
 
 
 def test_traffic_in_an_idle_cluster_is_reported(world: World) -> None:
-    world.inspection.traffic(5 * 6 * 2_048, 6_000)
-    assert found(world) == []
-    world.inspection.traffic(5 * 6 * 2_060, 6_000)
-    assert found(world) == ["an idle node sends 2060 bytes a second"]
+    assert world.inspection.traffic(5 * 6 * 2_048, 6_000) is None
+    assert world.inspection.traffic(5 * 6 * 2_060, 6_000) == "an idle node sends 2060 bytes a second"
+
+
+@pytest.mark.parametrize("writes_rows", [False, True])
+def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: World, monkeypatch, writes_rows) -> None:
+    def send() -> None:
+        world.env.network.bytes += 100_000
+        world.schedule.after(1_000, send)
+
+    monkeypatch.setattr(world.oracle, "count_rows", lambda: world.schedule.now_ms * writes_rows)
+    send()
+    world.settle()
+    assert ["an idle node sends" in violation for violation in found(world)] == [True]
 
 
 def test_runs_request_missing_rows_so_the_check_is_not_vacuous() -> None:
