@@ -92,6 +92,9 @@ class PendingReplication:
         node, (_, why) = max(self.refused.items())
         return Reason(code_in(why), f"{node}: {why}")
 
+    def has_receipt_of(self, node: NodeId) -> bool:
+        return any(receipt.node == node for receipt in self.receipts.values())
+
     def ask(self, node: NodeId) -> None:
         if node not in self.asked:
             self.asked += (node,)

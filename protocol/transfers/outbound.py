@@ -566,8 +566,13 @@ class Outbound:
 
     def _answered(self, peer: NodeId, record: Record) -> None:
         """Count a peer's acknowledgement of a copy, and choose more peers if the artifact needs more copies."""
-        for pending in self.backlog.on_have(peer, record):
-            self.plan(pending)
+        unfinished = self.backlog.on_have(peer, record)
+        pending = self.backlog.open.get(record.key)
+        if pending is not None and peer in pending.asked and pending.has_receipt_of(peer):
+            pending.unask(peer)  # its holding came first, so no later event would do this
+            unfinished = [pending]
+        for each in unfinished:
+            self.plan(each)
 
     def _doubt(self, digest: Digest, why: str) -> None:
         """Rehash our files with this digest if a receiver reported wrong bytes, since one of them may be corrupt."""

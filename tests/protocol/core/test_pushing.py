@@ -12,6 +12,7 @@ from protocol.fleet import Bandwidth, Host, Kind, Routing
 from protocol.gossip.members import UNUSED_MS
 from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
 from protocol.values import ChunkRange, Holding, OfferItem, Record
+from tests.protocol.core.test_expiry import swept
 from tests.support.cores import (
     Bench,
     digest,
@@ -168,6 +169,22 @@ def test_a_receipt_whose_commit_failed_is_requested_again() -> None:
     for _ in range(20):
         alpha.tick()
     assert offered_to(alpha, made).count("beta") == 2
+
+
+def test_a_refusal_is_retried_if_the_other_peers_holding_came_before_its_receipt() -> None:
+    made = record(NAME, 5, origin="alpha")
+    alpha = ready("beta", "gamma").has(made, holding("alpha", 5), places=[place("checkpoints/step-5", 5)])
+    swept(alpha)
+    transfer = transfer_to(alpha, "beta")
+    alpha.handle(alpha.put("model/other", 6))
+    alpha.fail()
+    alpha.told("beta", holding("beta", 5))  # this commit shows that the disk has recovered
+    alpha.done(e.Received("gamma", m.Take(transfer_to(alpha, "gamma"), ("the disk failed",), ((),))))
+    alpha.tick()
+    alpha.done(e.Received("beta", m.Receipt(transfer, (holding("beta", 5),))))
+    for _ in range(20):
+        alpha.tick()
+    assert offered_to(alpha, made).count("gamma") == 2
 
 
 def test_a_receipt_counts_after_its_offer_timed_out() -> None:
