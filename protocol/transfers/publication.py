@@ -244,7 +244,8 @@ class Publications:
         rows = Rows(holdings=tuple(self.ctx.holding(digest, True) for digest in unstated))
         self.ctx.commit(Batch(rows, tuple(place for _, place in new)), lambda: self.tell(rows))
 
-    def _record(self, event: Published, incoming: Incoming | None) -> None:
+    def _record(self, event: Published, incoming: Incoming | None, is_late: bool = False) -> None:
+        """Commit published files. If that `is_late`, a user may have replaced them, so their fallback copies stay."""
         places = [self._marked(record, place) for record, place in event.done]
         places += [place for _, place in event.moved]
         records = [record for record, _ in event.done]
@@ -265,7 +266,8 @@ class Publications:
             self._committed(rows, ended, incoming)
             self._answer_followed(event)
             self._drop_left_over(left_over)
-            self._clear_beside(items, event)
+            if not is_late:
+                self._clear_beside(items, event)
 
         self.ctx.commit(batch, done, lambda error: self._uncommitted(event, incoming, error))
 
@@ -396,7 +398,7 @@ class Publications:
         """Retry the commits of published files, now that the manifest accepts writes again."""
         events, self._unrecorded = self._unrecorded, []
         for event in events:
-            self._record(event, None)
+            self._record(event, None, is_late=True)
 
 
 def _left(moved: tuple[tuple[str, Place], ...], places: list[Place]) -> tuple[str, ...]:

@@ -180,3 +180,17 @@ def test_no_other_copy_is_kept_once_a_symlinks_target_is_ingested() -> None:
     out = [effect for peer, version in pairs for effect in alpha.receipt(peer, version)]
     assert only(out, f.Publish) == []
     assert [place.path for place in alpha.catalog.places(file.digest)] == ["training/b.npz"]
+
+
+def test_the_copy_below_peers_stays_if_the_commit_of_the_preferred_path_was_delayed() -> None:
+    """A user may have overwritten that path while the disk was full."""
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    (publish,) = only(alpha.done(e.Follow(7, NAME)), f.Publish)
+    alpha.handle(e.Published(publish.op, ((newer, alpha.published_at(publish.items[0])),)))
+    alpha.fail()
+    out = [effect for _ in range(20) for effect in alpha.tick()]
+    assert {place.path for place in alpha.catalog.places(newer.digest)} == {PATH, BESIDE}
+    assert only(out, f.Unlink) == []
