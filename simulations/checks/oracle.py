@@ -676,7 +676,7 @@ class Oracle(retention.History):
                 del promise.guarantors[node]
                 self._unlearn(accepted)
                 self.excuse(promise)
-        lacks = [digest for digest in held if not store.holds(digest)]
+        lacks = [digest for digest in held if not self._has(node, digest)]  # also if its manifest lacks the file
         self._note_destroyed(store, lacks)
         self.forgotten.setdefault(node, {}).update(dict.fromkeys(lacks))
         for digest in lacks:
