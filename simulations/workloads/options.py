@@ -338,7 +338,7 @@ def shards(random: Random, nodes: int | None) -> Options:
     if variant < 0.2:  # the stores have space for about four checkpoints
         return replace(options, busy_ms=14_000, capacity_bytes=96 * MIB, save_bytes=7 * MIB)
     if variant < 0.5:  # a later attempt has time to save, and to prune the saves of the first
-        return replace(options, busy_ms=26_000, faults_per_second=0.0)
+        return replace(options, busy_ms=26_000)
     return options
 
 
