@@ -285,8 +285,10 @@ class Context:
         return any(version.key == record.key and version.state >= record.state for version in versions)
 
     def under_way(self, record: Record) -> bool:
-        """Whether this record is being committed, or its file is being moved to its path."""
-        return self.is_naming(record) or record.key in self._records.get(record.name, {})
+        """Whether this record is being committed or logged, or its file is being moved to its path."""
+        if self.is_naming(record) or record.key in self._records.get(record.name, {}):
+            return True
+        return record in self._logging.values()
 
     def is_naming(self, record: Record) -> bool:
         """Whether this version's file is being moved to its path in the root."""

@@ -92,8 +92,10 @@ class Acceptance:
         if current is not None and current.hlc >= HLC_MAX:
             why = f"{put.name}: no timestamp can rank above that of {current.origin}'s version; use a new name"
             self._refuse(put.request, Reason(Code.CONFLICT, why))
-        elif current is not None and current.digest == put.digest and self._kept_already(put, current):
+        elif current is not None and self._repeats(put, current) and self._kept_already(put, current):
             self._hold_again(put, current)
+        elif current is not None and self._repeats(put, current) and self._may_log_again(current):
+            self._log_again(put, current)
         elif same := self._published_before(put, versions) or self._unchanged(put, versions):
             self._hold_again(put, same)
         elif not put.known:
@@ -150,16 +152,31 @@ class Acceptance:
             return Reason(Code.IO_ERROR, "this node cannot write to its disk; see `spore status`, then repair it")
         return NO_REASON
 
+    def _repeats(self, put: Put, current: Record) -> bool:
+        """Whether a put has the content of the current version, and asks for no more copies."""
+        if current.state is not State.LIVE or current.digest != put.digest:
+            return False
+        return copies_asked(put.meta) <= self.ctx.min_copies(current)
+
+    def _may_log_again(self, current: Record) -> bool:
+        """Whether a version seems durable, and peers would accept it from this node if they have lost it."""
+        if self.ctx.scope is not None and current.origin != self.ctx.node:
+            return False  # a guest can offer only its own versions
+        if self.ctx.expired(current) or self.backlog.has_pending(current.digest):
+            return False
+        return self.backlog.enough(current, 0, 0)
+
     def _kept_already(self, put: Put, current: Record) -> bool:
-        """Whether a put that repeats the current version needs no WAL entry: its data is safe here or durable.
+        """Whether a put that repeats the current version needs no WAL entry, because its data is safe here.
 
         Another node's acceptance is not enough, since it may die before replicating. Nor is our own holding, since its
         file may have just been deleted. A local file or a WAL entry must protect the data.
         """
-        if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
-            return False
         stays = _has_file(put) and not self.ctx.excluded
-        return stays or self._protected(put) or self.backlog.enough(current, 0, 0)
+        if stays or self._protected(put):
+            return True
+        has_file = put.place is not None or self.ctx.is_naming(current)  # the user's, or one that is being written
+        return has_file and self.backlog.enough(current, 0, 0)
 
     def _protected(self, put: Put) -> bool:
         """Whether our store has this data, or our WAL protects it under this same name.
@@ -295,6 +312,21 @@ class Acceptance:
             lambda: self._held_again(put, record, rows, replaced, copied),
             lambda error: self._refuse(put.request, write_failure(f"{put.name} was not accepted", error)),
         )
+
+    def _log_again(self, put: Put, record: Record) -> None:
+        """Keep a known version in the WAL until its holders have answered, because their copies may be lost by now."""
+
+        def done() -> None:
+            self.enqueue(record, not isinstance(put.source, Referenced))
+            self._answer(put, record)
+
+        def failed(error: str) -> None:
+            self.ctx.adopted.pop(record.key, None)
+            self._refuse(put.request, write_failure(f"{put.name} was not accepted", error))
+
+        if record.origin != self.ctx.node:
+            self.ctx.adopted[record.key] = None
+        self.ctx.commit(Batch(places=_places(put)), done, failed, Entry(record, put.source))
 
     def _holdings(self, put: Put) -> tuple[Holding, ...]:
         if self.ctx.excluded or not _has_file(put):

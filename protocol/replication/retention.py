@@ -319,6 +319,7 @@ class Retention:
             return False
         if self.ctx.accepted_here(record):
             self.ctx.emit(Release(self.backlog.released_with(record)))
+            self.ctx.adopted.pop(record.key, None)
         return True
 
     def _conflict_copy_of(self, record: Record) -> Record | None:

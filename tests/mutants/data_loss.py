@@ -150,8 +150,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "relies on the first origin to replicate content that is put again",
         "protocol/replication/acceptance.py",
-        "        return stays or self._protected(put) or self.backlog.enough(current, 0, 0)",
-        "        return True",
+        "        if stays or self._protected(put):",
+        "        if True:",
         "tests/protocol/core/test_losing.py",
     ),
     Mutant(

@@ -10,7 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX
-from protocol.fleet import Host
+from protocol.fleet import Host, Kind
 from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.user_files import IN_ROOT_MARK
@@ -409,6 +409,37 @@ def test_a_control_record_is_announced_once_it_is_committed() -> None:
     told = alpha.settle()
     assert sent(told, m.RowsMessage) == [(peer, m.RowsMessage(Rows((declared,)))) for peer in ("beta", "gamma")]
     assert f.Hangup("beta", "its certificate is revoked") in told
+
+
+@pytest.mark.parametrize("are_copies_lost", [False, True])
+def test_a_repeated_put_stays_in_the_wal_until_the_listed_holders_have_answered(are_copies_lost: bool) -> None:
+    known = record(NAME, 5, origin="delta")
+    alpha = ready().has(known, holding("beta", 5), holding("gamma", 5))
+    out = alpha.done(alpha.put(NAME, 5, request=3, watched=False, source=f.Inline(b"x")))
+    assert [log.entry for log in only(out, f.Log)] == [f.Entry(known, f.Inline(b"x"))]
+    assert [answer.record for answer in only(out, f.Answer)] == [known]
+    assert list(alpha.catalog.versions(NAME)) == [known]
+    out = []
+    for peer in ("beta", "gamma"):
+        take = m.Take(alpha.offer_of(peer, known).transfer, ("" if are_copies_lost else m.HAVE,), ((),))
+        out += alpha.done(e.Received(peer, take))
+    assert len(only(out, f.Upload)) == 2 * are_copies_lost
+    assert len(only(out, f.Publish)) == (not are_copies_lost)
+
+
+def test_a_put_that_is_repeated_during_its_publication_gets_no_second_wal_entry() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, watched=False, source=f.Inline(b"x"))
+    assert only(alpha.receipt("beta", made) + alpha.receipt("gamma", made), f.Publish)
+    out = alpha.done(alpha.put(NAME, 5, request=3, watched=False, source=f.Inline(b"x")))
+    assert only(out, f.Log) == []
+    assert [answer.record for answer in only(out, f.Answer)] == [made]
+
+
+def test_a_put_that_repeats_an_expired_version_is_a_new_version() -> None:
+    alpha = ready(of=fleet(kinds=(Kind("checkpoint", expire_after_seconds=60),)))
+    alpha.has(record(NAME, 5, origin="delta", at_ms=NOW - 61_000), holding("beta", 5), holding("gamma", 5))
+    assert alpha.accepted(NAME, 5, watched=False, source=f.Inline(b"x")).origin == "alpha"
 
 
 # --- an excluded node ---
