@@ -82,6 +82,8 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     kind = history.kind(record.name)
     goes_on = kind is not None and len(newer) >= kind.versions and any(_succeeds(history, r, record) for r in newer)
     apart, is_on_old_node = history.conflict_copies.get(record.key), _is_on_old_node(history, record)
+    if apart is not None and _was_deleted_before(history, record, apart, newer):
+        return True
     if apart is not None and not goes_on and not superseded(history, apart, but) and not is_on_old_node:
         return False
     if any(r.state is State.DELETED for r in newer) or kind is None:
@@ -89,6 +91,14 @@ def superseded(history: History, record: Record, but: Digest) -> bool:
     if len(newer) < kind.versions:
         return False
     return goes_on or is_on_old_node or kind.handover or apart is not None
+
+
+def _was_deleted_before(history: History, record: Record, conflict_copy: Record, newer: Iterable[Record]) -> bool:
+    """Whether a user deleted a version's name on its own store, before an unaware node made a conflict copy of it."""
+    now_ms = history.schedule.now_ms
+    copied_ms = history.first_ms.get(conflict_copy.key, now_ms)
+    tombstones = [each for each in newer if each.state is State.DELETED and _is_same_writer(history, each, record)]
+    return any(history.first_ms.get(each.key, now_ms) < copied_ms for each in tombstones)
 
 
 def _is_unsent(history: History, record: Record) -> bool:
