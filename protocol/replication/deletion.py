@@ -22,11 +22,13 @@ from dataclasses import replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import SCANNED_MAX, stamp_ms
+from protocol.composites import position_of, retirement_name
 from protocol.context import Context, Continuation, Failure
 from protocol.effects import Release, Unlink
 from protocol.events import DiskChanged
 from protocol.fleet import WATCH_KIND
 from protocol.log_events import LogEvent
+from protocol.messages import RowsMessage
 from protocol.names import (
     PEERS_FOLDER,
     called,
@@ -111,6 +113,7 @@ class Deletions:
                 self.backlog.drop(key)
                 self.backlog.backups.forget(key)
             self.tell(rows)
+            self._tell_writers(live, rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             trash = tuple(record for record in live if not is_composite(record.name))
             may_be_unsent = tombstone is None and any(map(self.ctx.expired, live))  # its origin then keeps it
@@ -133,6 +136,18 @@ class Deletions:
         forget = (*(place.path for place in removable if place.private), *rewritten)
         self.dropping |= dropped
         self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
+
+    def _tell_writers(self, dropped: Sequence[Record], retractions: Rows) -> None:
+        """Send the retractions of parts to their writer if another node has retired them.
+
+        Gossip may reach the writer only after our receipt for its next index, which it would then take for durable.
+        """
+        for part in dropped:
+            if not (retractions and is_composite(part.name) and part.origin in self.backlog.members.sessions):
+                continue
+            retirement = self.ctx.current(retirement_name(called(part.name), position_of(part.name).epoch))
+            if retirement is not None and retirement.origin != part.origin:
+                self.ctx.send(part.origin, RowsMessage(retractions))
 
     def unlink_unreferenced(
         self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()

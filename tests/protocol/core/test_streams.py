@@ -392,6 +392,17 @@ def test_a_writer_keeps_its_record_of_a_part_while_another_epochs_snapshot_inher
     assert alpha.contents() == [3, 104]
 
 
+@pytest.mark.parametrize("author", ["beta", "gamma"])
+def test_a_holder_tells_the_writer_directly_if_another_node_made_it_delete_a_part(author, monkeypatch):
+    bench = Bench().boot().connect("beta", "gamma")
+    bench.holds_from("beta", their_part(0, 1))
+    monkeypatch.setattr(bench.core.members, "neighbours", lambda: ["gamma"])
+    out = bench.told("gamma", retirement(Retirement(1, through=None if author == "beta" else 0), author))
+    out += bench.tick()
+    told = {peer for peer, message in sent(out, m.RowsMessage) if any(not h.present for h in message.rows.holdings)}
+    assert told == {"gamma"} | ({"beta"} if author == "gamma" else set())
+
+
 def test_a_new_writer_does_not_rely_on_the_inherited_parts_of_an_earlier_one():
     bench, parent = after_beta()
     alpha = Writing(bench, parent)
