@@ -54,7 +54,7 @@ LONG_STEADY_MS = 40_000  # traffic that comes in rare bursts is averaged over se
 
 
 class Totals(NamedTuple):
-    """What all nodes have sent and written up to a time."""
+    """The bytes that all nodes have sent, and the rows that they have written, up to a time."""
 
     at_ms: int
     sent_bytes: int

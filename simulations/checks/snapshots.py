@@ -43,7 +43,7 @@ class TrueSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Deletion:
-    """A user's deletion of a stream, as it concerns one part: who retired which epoch, and who had the part then."""
+    """A user's deletion of a stream, with the retirement of one part's epoch and that part's holders at the time."""
 
     node: NodeId
     at_ms: int
