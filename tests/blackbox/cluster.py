@@ -32,7 +32,7 @@ SLOTS = ("a", "b", "c", "d")  # a replacement machine takes over the slot, and s
 ISSUER = "a"
 GUEST_SLOT = "guest"
 PORT = 7946
-DISK_SIZE = "256m"
+DISK_MIB = 256
 HOSTS_FILE = "distributed_hosts.yaml"
 DATABASE_DIRECTORY = "games"
 PATIENCE_SECONDS = 300.0  # a push that a partition interrupted can take over two minutes to time out
@@ -87,7 +87,8 @@ class Machine:
         self._log_offset = 0
         self.disk.mkdir()
         self.log_file.touch()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},mode=755", "tmpfs", self.disk], check=True)
+        options = f"size={cluster.disk_mib}m,mode=755"
+        subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", self.disk], check=True)
 
     def environment(self) -> dict[str, str]:
         """Return the environment of the agent and of `spore run`. Other commands have the right time."""
@@ -195,6 +196,7 @@ class Cluster:
         self.directory, self.network, self.oracle = directory, network, oracle
         self.machines: dict[str, Machine] = {}  # by slot
         self.clocks: Mapping[str, int] = {}  # by slot, the seconds by which a new machine's clock is ahead
+        self.disk_mib = DISK_MIB  # of a new machine
         self.all_machines: list[Machine] = []  # including the destroyed ones
         self.projects: dict[str, TreeHistory] = {}  # the watched directories, by name
         self._settings, self._ephemeral = settings, ephemeral

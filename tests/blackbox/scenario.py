@@ -22,6 +22,7 @@ from tests.blackbox.oracle import Oracle, Rule, Violation
 from tests.blackbox.workload import PAUSE_SECONDS, User
 
 SAFE_SECONDS = 20  # the deadline of a `safe` that is expected to succeed
+WRITTEN_MIB_PER_SECOND = 2  # by all users together; only `fill_disk` may leave the cluster without space
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +84,7 @@ def run(seed: int, plan: Sequence[Round]) -> Outcome:
     ephemeral = SLOTS[len(SLOTS) - random.randint(0, 2) :]
     differences: list[Violation] = []
     with logging_history(directory), provisioned(directory, oracle, _settings(random), ephemeral) as cluster:
+        cluster.disk_mib += WRITTEN_MIB_PER_SECOND * round(sum(each.seconds for each in plan))
         with ExitStack() as cleanup, reporting_stuck(oracle):
             differences = _Scenario(cluster, seed, counts, cleanup).play(plan)
         audit.check_logs(cluster)
