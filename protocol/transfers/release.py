@@ -113,7 +113,8 @@ class Releases:
         digest, members = places[0].digest, self.backlog.members
         if all(map(self.backlog.is_backed_up, self.ctx.catalog.sharers(digest))):
             return False
-        holders = [held.node for held in self.backlog.copies_of(digest) if members.maintains(held.node, held.store)]
+        others = [held for held in self.backlog.copies_of(digest) if held.store != self.ctx.store]
+        holders = [held.node for held in others if members.maintains(held.node, held.store)]
         alive = [node for node in holders if members.is_alive(node)]
         return all(members.is_ephemeral(node) or members.was_audited(node) for node in alive)
 
@@ -139,11 +140,16 @@ class Releases:
         self._protected[digest] = None
 
     def on_swept(self, record: Record) -> None:
-        """On an excluded node, delete a kept copy that another persistent node has by now."""
-        if not (self.ctx.excluded and self._is_persistent()) or self.backlog.has_pending(record.digest):
+        """On an excluded node, delete the kept copy of an own version that another persistent node has by now.
+
+        A copy that the node announced before it was excluded may be a replica, which only eviction deletes.
+        """
+        if not (self.ctx.excluded and record.origin == self.ctx.node and self._is_persistent()):
             return
         places = tuple(self.ctx.places(record.digest))
-        if _spooled(places) and self._stays_durable(record) and not self._must_keep_excluded(places):
+        if not _spooled(places) or self.ctx.states(record.digest) or self.backlog.has_pending(record.digest):
+            return
+        if self._stays_durable(record) and not self._must_keep_excluded(places):
             self._forget(_spooled(places))
 
     def _needed_privately(self, record: Record) -> bool:

@@ -87,6 +87,14 @@ def test_the_copy_is_deleted_if_a_persistent_node_has_put_the_same_content():
     assert unlinked(end_sweep(alpha)) == [private(5).path]
 
 
+@pytest.mark.parametrize("origin", ["alpha", "beta"])
+def test_a_node_that_becomes_excluded_keeps_the_copies_that_it_has_announced(origin):
+    alpha = among_ephemeral_nodes().connect("beta")
+    holdings = [holding(node, 5) for node in ("alpha", "beta", "gamma", "delta")]
+    alpha.has(record(NAME, 5, origin=origin), *holdings, places=[private(5)])
+    assert unlinked(end_sweep(alpha)) == []
+
+
 def test_a_part_of_a_stream_is_kept_too():
     writing = Writing(among_ephemeral_nodes())
     part = writing.add(1, disposable=True)
