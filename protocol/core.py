@@ -238,6 +238,7 @@ class NodeCore:
         self._apply_liveness_changes()
         self.publications.publish_settled()
         self.releases.release()
+        self.deletions.flush()
         self.rumors.flush()
         self.drain.step()
         self.audits.step()

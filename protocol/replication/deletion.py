@@ -27,6 +27,7 @@ from protocol.context import Context, Continuation, Failure
 from protocol.effects import Release, Unlink
 from protocol.events import DiskChanged
 from protocol.fleet import WATCH_KIND
+from protocol.gossip.rumors import pages
 from protocol.log_events import LogEvent
 from protocol.messages import RowsMessage
 from protocol.names import (
@@ -52,6 +53,7 @@ from protocol.values import (
     STREAMED_MARK,
     Batch,
     Digest,
+    Holding,
     NodeId,
     Place,
     Record,
@@ -80,6 +82,7 @@ class Deletions:
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
         # Durable versions whose private copy is kept because audited nodes hold the others; each with the removed file.
         self.postponed: dict[Record, Place | None] = {}
+        self._for_writers: dict[NodeId, list[Holding]] = {}  # retractions to send at the end of this event
         self._backed_up_due_ms = 0
         self._freeing: set[str] = set()  # paths that are being unlinked because the disk is full
         self._freeing_due_ms = 0
@@ -138,7 +141,7 @@ class Deletions:
         self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
 
     def _tell_writers(self, dropped: Sequence[Record], retractions: Rows) -> None:
-        """Send the retractions of parts to their writer if another node has retired them.
+        """Queue the retractions of parts for their writer if another node has retired them.
 
         Gossip may reach the writer only after our receipt for its next index, which it would then take for durable.
         """
@@ -147,7 +150,14 @@ class Deletions:
                 continue
             retirement = self.ctx.current(retirement_name(called(part.name), position_of(part.name).epoch))
             if retirement is not None and retirement.origin != part.origin:
-                self.ctx.send(part.origin, RowsMessage(retractions))
+                self._for_writers.setdefault(part.origin, []).extend(retractions.holdings)
+
+    def flush(self) -> None:
+        """Send each writer the retractions of this event together."""
+        queued, self._for_writers = self._for_writers, {}
+        for writer, holdings in queued.items():
+            for page in pages(Rows(holdings=tuple(holdings))):
+                self.ctx.send(writer, RowsMessage(page))
 
     def unlink_unreferenced(
         self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()
