@@ -17,7 +17,7 @@ from protocol.composites import position_of, retirement_name, retirement_of
 from protocol.fleet import Fleet, Kind
 from protocol.names import called, is_composite
 from protocol.replication.series import WHOLE_SHARE, series_of
-from protocol.values import Digest, NodeId, Record, RecordKey, State
+from protocol.values import SPACE_MARK, Digest, NodeId, Record, RecordKey, State
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.schedule import Schedule
 
@@ -97,7 +97,8 @@ def _was_deleted_before(history: History, record: Record, conflict_copy: Record,
     """Whether a user deleted a version's name on its own store, before an unaware node made a conflict copy of it."""
     now_ms = history.schedule.now_ms
     copied_ms = history.first_ms.get(conflict_copy.key, now_ms)
-    tombstones = [each for each in newer if each.state is State.DELETED and _is_same_writer(history, each, record)]
+    by_user = (each for each in newer if each.state is State.DELETED and SPACE_MARK not in each.meta)
+    tombstones = [each for each in by_user if _is_same_writer(history, each, record)]
     return any(history.first_ms.get(each.key, now_ms) < copied_ms for each in tombstones)
 
 
