@@ -69,6 +69,7 @@ class Context:
     _places: dict[str, tuple[Batch, Place | None]] = field(default_factory=dict)  # by path; None: being deleted
     _coming: dict[Digest, int] = field(default_factory=dict)  # the number of in-flight batches that need each digest
     _logging: dict[int, Record] = field(default_factory=dict)  # in-flight WAL entries, by the commit that follows
+    _logged_last: dict[RecordKey, int] = field(default_factory=dict)  # the last of those commits for each record
     _naming: dict[int, frozenset[RecordKey]] = field(default_factory=dict)  # records being published, by operation
 
     def __post_init__(self) -> None:
@@ -172,6 +173,7 @@ class Context:
             self._seq += 1
             self.emit(Log(self._seq, entry))
             self._logging[self._seq + 1] = entry.record
+            self._logged_last[entry.record.key] = self._seq + 1
         self._seq += 1
         self._add_to_overlay(batch)
         self.catalog.begin(batch)
@@ -226,7 +228,9 @@ class Context:
 
     def _forget_entries(self, upto: int) -> None:
         for seq in [seq for seq in self._logging if seq <= upto]:
-            del self._logging[seq]
+            key = self._logging.pop(seq).key
+            if self._logged_last[key] == seq:
+                del self._logged_last[key]
 
     def _report_failed_commit(self, error: str) -> None:
         self.report("error", "commit_failed", f"a batch of rows could not be committed and was discarded: {error}")
@@ -288,7 +292,7 @@ class Context:
         """Whether this record is being committed or logged, or its file is being moved to its path."""
         if self.is_naming(record) or record.key in self._records.get(record.name, {}):
             return True
-        return record in self._logging.values()
+        return record.key in self._logged_last
 
     def is_naming(self, record: Record) -> bool:
         """Whether this version's file is being moved to its path in the root."""

@@ -239,8 +239,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "drops a version while it is being published",
         "protocol/context.py",
-        "        return self.is_naming(record) or record.key in self._records.get(record.name, {})",
-        "        return record.key in self._records.get(record.name, {})",
+        "if self.is_naming(record) or record.key in self._records.get(record.name, {}):",
+        "if record.key in self._records.get(record.name, {}):",
         "tests/protocol/core/test_kills.py",
     ),
     Mutant(
