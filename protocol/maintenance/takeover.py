@@ -3,8 +3,8 @@
 A copy counts while any node on its root is alive, but only its holder knows the private files in `.spore/`. The
 *successor*, which is the first eligible live node in name order, therefore lists the private files of absent nodes. It
 records each under its existing path and announces the copy as its own. Nothing is linked, moved or copied, so this
-works on every file system, the owner finds its files when it returns, and dropping a version deletes the only file.
-A retired part stays for another day, because an owner that is only cut off may have reused it in a later snapshot.
+works on every file system, and the owner finds its files when it returns. The file of a dropped version stays for
+another day, because the owner may need the same content for a version or a snapshot that it has not announced.
 
 After a grace period, the successor also announces the published files that it has indexed, and retracts the copies for
 which it has no file, so that they stop counting.

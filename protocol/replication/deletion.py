@@ -119,9 +119,7 @@ class Deletions:
             self._tell_writers(live, rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             trash = tuple(record for record in live if not is_composite(record.name))
-            may_be_unsent = tombstone is None and any(map(self.ctx.expired, live))  # its origin then keeps it
-            is_final = bool(trash) and not may_be_unsent
-            ours = [place for place in removable if is_final or not self._is_borrowed(place)]
+            ours = [place for place in removable if not self._is_borrowed(place)]
             unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept])
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])

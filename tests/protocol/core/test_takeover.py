@@ -67,6 +67,15 @@ def test_the_peers_file_of_an_expired_version_stays_because_the_peer_may_not_hav
     assert (alpha.catalog.versions(own.name), unlinked) == ((), [])
 
 
+def test_the_peers_file_of_a_deleted_name_stays_because_an_unknown_name_may_have_the_same_content():
+    deleted = record("npz/x", 6, "gamma")
+    alpha = after_death().has(deleted, holding("alpha", 6, store=OURS), places=[file_of(6)])
+    alpha.done(e.Remove(1, deleted.name))
+    alpha.tick()
+    assert not alpha.catalog.sharers(deleted.digest)
+    assert [gone for unlink in only(alpha.effects, f.Unlink) for gone in unlink.places] == []
+
+
 def test_an_origin_does_not_repair_a_version_of_which_only_its_root_peer_has_a_file():
     own = record("npz/x", 6, "alpha")
     for places in ([], [file_of(6, ".alpha")]):
