@@ -85,9 +85,13 @@ class Lineages:
         if lineage == self._own or self._is_recent(version) or compared:
             return True
         statements = ctx.catalog.statements(version.digest)
-        if ctx.places(version.digest) or any(holding.store == ctx.store for holding in statements):
+        if ctx.states(version.digest) or any(holding.store == ctx.store for holding in statements):
             return True
-        return not lineage and (version.origin != ctx.node or all(holding.node != ctx.node for holding in statements))
+        # After a root was replaced, the manifest lists the files of the old one until the agent has checked them.
+        was_in_former_store = any(holding.node == ctx.node for holding in statements)
+        if ctx.places(version.digest) and not was_in_former_store:
+            return True
+        return not lineage and (version.origin != ctx.node or not was_in_former_store)
 
     def _is_recent(self, version: Record) -> bool:
         """Whether this agent wrote the version since it started."""

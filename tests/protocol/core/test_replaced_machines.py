@@ -9,7 +9,7 @@ from protocol.fleet import Kind
 from protocol.replication.conflicts import LABELS_MAX, WRITER_MS
 from protocol.replication.lineage import KNOWN_HEX, NOTE, UNSEEN_MAX
 from protocol.values import OPEN_MARK, SNAPSHOT_MARK, Holding, Record, State
-from tests.support.cores import Bench, fleet, holding, record, store_of
+from tests.support.cores import Bench, fleet, holding, place, record, store_of
 
 FLEET = fleet(kinds=(Kind("one", versions=1),))
 NAME = "one/selfplay.db"
@@ -69,6 +69,14 @@ def test_a_new_machine_that_knows_but_never_had_the_old_file_creates_its_conflic
     new = machine("new", 5_000, (old,))
     new.accepted(NAME, 2)
     assert [version.digest for version in new.catalog.versions(APART)] == [old.digest]
+
+
+def test_a_node_on_a_new_root_does_not_continue_a_file_that_its_manifest_lists_in_the_lost_root() -> None:
+    old = machine("old").accepted(NAME, 1)
+    beta = machine("new", 5_000)
+    beta.has(old, holding("beta", 1, store=store_of("old")), places=[place("selfplay.db", 1)])
+    beta.accepted(NAME, 2)
+    assert [version.digest for version in beta.catalog.versions(APART)] == [old.digest]
 
 
 def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
