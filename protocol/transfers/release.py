@@ -72,7 +72,7 @@ class Releases:
 
     def _settle_excluded(self, record: Record, places: tuple[Place, ...]) -> None:
         """Delete an excluded node's copy, unless it must be kept. Content from the WAL then gets a private file."""
-        if not places and self._is_only_persistent_copy(record):
+        if not places and self._lacks_persistent_holder(record.digest):
             self.publications.publish_later(record)
             return
         self._release(record)
@@ -81,21 +81,30 @@ class Releases:
 
     def _settle_part(self, record: Record, places: tuple[Place, ...]) -> None:
         """Keep a durable part of a stream as a private file, unless its writer can read it again from its source."""
-        is_needed = self._is_only_persistent_copy(record)
-        disposable = (ROTATED_MARK in record.meta or self.ctx.excluded) and not is_needed
-        if not (places or disposable or INHERITED_MARK in record.meta):
+        if not places and INHERITED_MARK not in record.meta and not self._is_spare_part(record, places):
             self.publications.publish_later(record)  # its only bytes are in the WAL
             return
         self._release(record)
-        sharers = self.ctx.catalog.sharers(record.digest)
-        ours = all(r.origin == self.ctx.node and is_composite(r.name) and ROTATED_MARK in r.meta for r in sharers)
-        ours = ours and not self.ctx.coming(record.digest)  # such as another host's record of an equal file
-        is_replica = any(place.published for place in places)  # only eviction deletes it, after asking the holders
-        is_spare = ours and not is_needed and not is_replica
-        if self.ctx.excluded:
-            is_spare = not self._must_keep_excluded(places)
-        if (private := _spooled(places)) and is_spare:
+        private = _spooled(places)
+        if private and self._is_spare_part(record, places):
             self._delete_removed(record, None, private)
+
+    def _is_spare_part(self, record: Record, places: tuple[Place, ...]) -> bool:
+        """Whether this node needs no copy of a durable part. Without `places`, the content is in the WAL."""
+        digest = record.digest
+        if self.ctx.excluded:
+            is_needed = self._must_keep_excluded(places) if places else self._lacks_persistent_holder(digest)
+            return not is_needed
+        if self._is_only_persistent_copy(record):
+            return False
+        if not places:
+            return ROTATED_MARK in record.meta
+        if any(place.published for place in places):
+            return False  # only eviction deletes a replica, after asking the holders
+        if self.ctx.coming(digest):
+            return False  # such as another host's record of an equal file
+        sharers = self.ctx.catalog.sharers(digest)
+        return all(r.origin == self.ctx.node and is_composite(r.name) and ROTATED_MARK in r.meta for r in sharers)
 
     def _is_only_persistent_copy(self, record: Record) -> bool:
         """Whether this node is persistent and no other holder is, so that all of those may be preempted at once."""
@@ -108,9 +117,15 @@ class Releases:
 
     def _must_keep_excluded(self, places: tuple[Place, ...]) -> bool:
         """Whether an excluded node's spooled files of one digest are the only persistent copy that it can rely on."""
-        if not places or len(_spooled(places)) < len(places) or not self._is_persistent():
+        if not places or len(_spooled(places)) < len(places):
             return False
-        digest, members = places[0].digest, self.backlog.members
+        return self._lacks_persistent_holder(places[0].digest)
+
+    def _lacks_persistent_holder(self, digest: Digest) -> bool:
+        """Whether this node is persistent, and neither a bucket nor a reliable persistent peer has the content."""
+        if not self._is_persistent():
+            return False
+        members = self.backlog.members
         if all(map(self.backlog.is_backed_up, self.ctx.catalog.sharers(digest))):
             return False
         others = [held for held in self.backlog.copies_of(digest) if held.store != self.ctx.store]

@@ -93,8 +93,8 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "deletes its part while another host's record of it arrives",
         "protocol/transfers/release.py",
-        "ours = ours and not self.ctx.coming(record.digest)",
-        "ours = bool(ours)",
+        "return False  # such as another host's record of an equal file",
+        "pass",
         _COPIES,
     ),
     Mutant(

@@ -53,6 +53,16 @@ def test_content_from_the_wal_gets_a_private_file_before_its_entry_is_released()
     assert {held.node for held in alpha.catalog.holdings(made.digest)} == {"gamma", "delta"}
 
 
+def test_content_from_the_wal_is_kept_if_the_persistent_holder_is_down():
+    alpha = among_ephemeral_nodes().connect("beta")
+    made = alpha.accepted(NAME, 5, watched=False, source=f.Inline(b"x"))
+    alpha.told("beta", holding("beta", 5))
+    alpha.loses("beta")
+    out = alpha.receipt("gamma", made) + alpha.receipt("delta", made)
+    assert [publish.items for publish in only(out, f.Publish)] == [(f.Publication(made, None),)]
+    assert only(out, f.Release) == []
+
+
 def test_the_origin_repairs_from_its_copy_after_the_holders_have_vanished():
     alpha = among_ephemeral_nodes()
     made, _ = durable_put(alpha)
