@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, holds, running, started, written
 from tests.support.mapped_files import Mapping, folder_in_memory, write_through_mapping
-from tests.support.trees import flip, flip_open, save_checkpoint
+from tests.support.trees import flip, flip_open, save_checkpoint, write
 
 pytestmark = pytest.mark.processes
 KINDS = {"kinds": {"run": {"paths": ["runs/**"]}}}
@@ -35,6 +36,16 @@ def assert_replicated(fleet: LocalFleet, path: Path) -> None:
     verdict = fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)
     assert verdict["safe"], str(verdict)
     holds(fleet, "b", str(path.relative_to(fleet.nodes["a"].root)), path.read_bytes())
+
+
+def older_checkpoint(top: Path) -> Path:
+    """Write a checkpoint that is a minute old. Return its largest file, which the Trainer's format does not order."""
+    largest = write(top / "checkpoint-1/replay_buffer", os.urandom(5_000))
+    save_checkpoint(top, 1)
+    saved = time.time() - 60
+    for path in largest.parent.iterdir():
+        os.utime(path, (saved, saved))
+    return largest
 
 
 def test_growing_text_is_safe_while_it_is_open(fleet: LocalFleet) -> None:
@@ -92,7 +103,7 @@ def test_a_changed_file_in_a_partly_deleted_checkpoint_is_found(fleet: LocalFlee
 def test_a_write_that_keeps_size_and_time_is_found(fleet: LocalFleet, how: str) -> None:
     folder = f"runs/{how.replace(' ', '-')}"
     paths = [written(fleet, "a", f"{folder}/{size}", os.urandom(size)) for size in (100, 200_000)]
-    paths.append(save_checkpoint(paths[0].parent, 1) / "model.safetensors")
+    paths.append(older_checkpoint(paths[0].parent))
     assert is_safe(fleet)
     if how == "during a restart":
         fleet.kill("a")
@@ -111,15 +122,27 @@ def test_a_write_that_keeps_size_and_time_is_found(fleet: LocalFleet, how: str) 
         assert_replicated(fleet, path)
 
 
-def test_verify_keeps_a_write_that_kept_size_and_time(fleet: LocalFleet) -> None:
-    weights = save_checkpoint(fleet.nodes["a"].root / "runs/verified", 1) / "model.safetensors"
+def test_a_hidden_write_to_the_weights_after_the_state_file_is_an_unfinished_save(fleet: LocalFleet) -> None:
+    folder = older_checkpoint(fleet.nodes["a"].root / "runs/overwritten").parent
+    (folder / "replay_buffer").unlink()
     assert is_safe(fleet)
-    os.link(weights, fleet.folder / "verified")
-    flip(fleet.folder / "verified", weights.stat().st_size - 1)
-    content = weights.read_bytes()
-    fleet.spore("a", "verify", check=False)
-    assert weights.read_bytes() == content
+    weights = folder / "model.safetensors"
+    flip(weights, weights.stat().st_size - 1)
+    verdict = fleet.ask("a", "safe", deadline_seconds=GENEROUS_SECONDS)
+    (folder / "trainer_state.json").touch()
+    assert (verdict["safe"], verdict["why_code"]) == (False, "checkpoint_incomplete")
     assert_replicated(fleet, weights)
+
+
+def test_verify_keeps_a_write_that_kept_size_and_time(fleet: LocalFleet) -> None:
+    largest = older_checkpoint(fleet.nodes["a"].root / "runs/verified")
+    assert is_safe(fleet)
+    os.link(largest, fleet.folder / "verified")
+    flip(fleet.folder / "verified", largest.stat().st_size - 1)
+    content = largest.read_bytes()
+    fleet.spore("a", "verify", check=False)
+    assert largest.read_bytes() == content
+    assert_replicated(fleet, largest)
 
 
 def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,17 +150,17 @@ def test_mapped_writes_to_a_root_in_memory_are_found(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(tempfile, "tempdir", str(folder))
         with running(sections=KINDS) as fleet:
             path = written(fleet, "a", "runs/values", bytes(100))
-            weights = save_checkpoint(path.parent, 1) / "model.safetensors"
+            largest = older_checkpoint(path.parent)
             assert_replicated(fleet, path)
             write_through_mapping(path)
             holds(fleet, "b", "runs/values", path.read_bytes())
             fleet.kill("a")
             write_through_mapping(path)
-            write_through_mapping(weights, weights.stat().st_size - 1)
+            write_through_mapping(largest, largest.stat().st_size - 1)
             started(fleet, "a")
             assert_replicated(fleet, path)
-            assert_replicated(fleet, weights)
-            write_through_mapping(weights, weights.stat().st_size - 1)
-            content = weights.read_bytes()
+            assert_replicated(fleet, largest)
+            write_through_mapping(largest, largest.stat().st_size - 1)
+            content = largest.read_bytes()
             fleet.spore("a", "verify", check=False)
-            assert weights.read_bytes() == content
+            assert largest.read_bytes() == content
