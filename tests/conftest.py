@@ -31,6 +31,9 @@ os.environ.update(
     AZURE_POD_IDENTITY_AUTHORITY_HOST="http://127.0.0.1:0",
 )
 
+# Unbuffered, `print` writes each argument separately, and a message of spore may land inside a trainer's line.
+os.environ.pop("PYTHONUNBUFFERED", None)
+
 LocalFleet.popen = forkserver.popen
 gc.set_threshold(YOUNG_OBJECTS_MAX)  # as in the agent
 

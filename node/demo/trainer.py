@@ -56,7 +56,7 @@ def train(output: Path, steps: int, pause_seconds: float) -> None:
     if saved := sorted(output.glob("checkpoint-*"), key=_step_of):
         step = json.loads((saved[-1] / "trainer_state.json").read_bytes())["global_step"]
         weights = (saved[-1] / "model.safetensors").read_bytes()[-STATE_BYTES:]
-    print("begins at", step, flush=True)
+    _print_line(f"begins at {step}")
     last = step >= steps
     while not last:
         time.sleep(pause_seconds)
@@ -67,8 +67,13 @@ def train(output: Path, steps: int, pause_seconds: float) -> None:
             save_checkpoint(saved[-1], weights)
             while len(saved) > KEPT:
                 shutil.rmtree(saved.pop(0))
-            print("saved", step, flush=True)
-    print("ends at", step, "with", weights.hex(), flush=True)
+            _print_line(f"saved {step}")
+    _print_line(f"ends at {step} with {weights.hex()}")
+
+
+def _print_line(text: str) -> None:
+    """Print a line with one write, even under PYTHONUNBUFFERED, so that no message of spore can land inside it."""
+    print(f"{text}\n", end="", flush=True)
 
 
 def _step_of(folder: Path) -> int:
