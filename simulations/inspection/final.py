@@ -281,15 +281,25 @@ class Verdict:
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version.
 
-        It may if it stores no replicas, if newer checkpoints rotated the version out, or if the content was only in
-        its WAL and writing the file failed.
+        It may if it is excluded from sync, if newer checkpoints rotated the version out, or if the content was
+        only in its WAL and writing the file failed.
         """
         oracle = self.oracle
         rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(oracle, record))
         has_failed = (oracle.stores[node].store, record.key) in oracle.unpublished
         unwritten = has_failed and not oracle.ever_held(node, record.digest)
-        may_drop = rotated or unwritten or self.env.fleet.host(node).excluded
+        may_drop = rotated or unwritten or self._needs_no_copy_as_excluded(node, record.digest)
         return may_drop and oracle.copies(record) >= oracle.needed(record)
+
+    def _needs_no_copy_as_excluded(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a node is excluded, and either is ephemeral or has seen the content reach persistent storage."""
+        oracle, host = self.oracle, self.env.fleet.host(node)
+        if not host.excluded:
+            return False
+        if host.ephemeral or oracle.in_bucket(digest) or digest in oracle.lost_backups:
+            return True
+        persistent = [other for other in oracle.stores if other != node and not self.env.fleet.host(other).ephemeral]
+        return any(oracle.ever_held(other, digest) for other in persistent)
 
     def _taken_away(self, node: NodeId, record: Record) -> bool:
         """Whether a user deleted or changed the file on this node, and its WAL no longer protects the version."""
@@ -394,7 +404,7 @@ class Verdict:
         return names[0]
 
     def _is_root_peers_put(self, node: SimNode, path: str) -> bool:
-        """Whether the file is a user's own for the node on this root that accepted it from the command line."""
+        """Whether a node on this root lists the file as a user's own and not as a replica."""
         places = [peer.disk.catalog.place(path) for peer in self.living() if peer.store is node.store]
         own = [place for place in places if place is not None and not place.published]
         return any(map(node.store.is_intact, own))
