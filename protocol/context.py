@@ -58,6 +58,7 @@ class Context:
     _kinds: dict[str, Kind] = field(default_factory=dict)
     _routing: Routing | None = None
     _egress: int | None = None
+    has_new_store: bool = False  # the manifest is from a run with another store, whose files it may still list
     notice_seconds: float = 0.0  # how long before its preemption this machine is warned
     adopted: dict[RecordKey, None] = field(default_factory=dict)  # at most what the WAL holds
     writers: Writers = field(default_factory=Writers)
@@ -162,6 +163,10 @@ class Context:
 
     def send(self, peer: NodeId, message: Message) -> None:
         self.out.append(Send(peer, message))
+
+    def send_first(self, peer: NodeId, message: Message) -> None:
+        """Send a message before all other effects of this event."""
+        self.out.insert(0, Send(peer, message))
 
     # --- commits ---
 
@@ -348,6 +353,13 @@ class Context:
     def has_stated(self, digest: Digest) -> bool:
         """Whether the committed manifest lists this node as a holder of a digest, in any store."""
         return any(holding.node == self.node for holding in self.catalog.holdings(digest))
+
+    def stated_only_in_former_store(self, digest: Digest) -> bool:
+        """Whether this node announced a digest under an earlier store id, and no node has under the present one."""
+        statements = self.catalog.statements(digest)
+        if HoldingKey(digest, self.node, self.store) in self._holdings:
+            return False
+        return any(h.node == self.node for h in statements) and all(h.store != self.store for h in statements)
 
     def deleted(self, record: Record) -> bool:
         """Whether a tombstone of this name ranks above the record."""

@@ -33,7 +33,7 @@ from protocol.guests.gateway import Gateway
 from protocol.guests.link import GuestLink
 from protocol.guests.walks import Walks
 from protocol.maintenance.eviction import Eviction
-from protocol.maintenance.former_stores import withdraw_former
+from protocol.maintenance.former_stores import in_former_stores, withdraw_former
 from protocol.maintenance.held_saves import HeldSaves
 from protocol.maintenance.shared_root import SharedRootPeers
 from protocol.maintenance.snapshot_apply import SnapshotApplier
@@ -630,7 +630,10 @@ class NodeCore:
     def _on_scanned(self, event: e.Scanned) -> None:
         """Pass a page of records to the periodic sweep and to the drain; each ignores the other's pages."""
         if event.op > 0:
-            withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
+            former = in_former_stores(self.ctx, (h for _, held in event.page for h in held))
+            withdraw_former(self.ctx, self.members, former, self._tell)
+            for digest in dict.fromkeys(holding.digest for holding in former):
+                self.publications.announce_if_intact(digest)  # the root may have kept its files under the new id
             self.root_peers.takeover.on_scanned(event.page)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)

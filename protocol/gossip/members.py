@@ -114,6 +114,7 @@ class Membership:
         said = self.ctx.catalog.member(self.ctx.node)
         if said is not None:  # from an earlier run; unchanged fields are not advertised again
             self._advertised = said
+            self.ctx.has_new_store = said.store != self.ctx.store
             self.own = replace(said, store=self.ctx.store, presence=Presence.IN)
         self.on_fleet_changed()
 

@@ -14,10 +14,14 @@ from protocol.gossip.members import Membership
 from protocol.values import Batch, Holding, Rows
 
 
-def withdraw_former(ctx: Context, members: Membership, held: Iterable[Holding], tell: Callable[[Rows], None]) -> None:
-    """Retract this node's holdings in its previous stores, unless a live node may still have those files."""
-    former = {h.key: h for h in held if h.node == ctx.node and h.store != ctx.store}
-    gone = [h for h in former.values() if not members.counts(h.node, h.store) or _is_doubtful(ctx, members, h)]
+def in_former_stores(ctx: Context, held: Iterable[Holding]) -> list[Holding]:
+    """Return this node's holdings in its previous stores, each once."""
+    return list({h.key: h for h in held if h.node == ctx.node and h.store != ctx.store}.values())
+
+
+def withdraw_former(ctx: Context, members: Membership, former: list[Holding], tell: Callable[[Rows], None]) -> None:
+    """Retract holdings in this node's previous stores, unless a live node may still have those files."""
+    gone = [h for h in former if not members.counts(h.node, h.store) or _is_doubtful(ctx, members, h)]
     if gone:
         rows = Rows(holdings=tuple(h._replace(seq=ctx.clock.stamp(ctx.now_ms, h.seq), present=False) for h in gone))
         ctx.commit(Batch(rows), lambda: tell(rows))

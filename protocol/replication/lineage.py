@@ -89,7 +89,7 @@ class Lineages:
             return True
         # After a root was replaced, the manifest lists the files of the old one until the agent has checked them.
         was_in_former_store = any(holding.node == ctx.node for holding in statements)
-        if ctx.places(version.digest) and not was_in_former_store:
+        if ctx.places(version.digest) and not (was_in_former_store or ctx.has_new_store):
             return True
         return not lineage and (version.origin != ctx.node or not was_in_former_store)
 

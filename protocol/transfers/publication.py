@@ -320,10 +320,11 @@ class Publications:
         return [digest for digest in dict.fromkeys(lost) if self.ctx.is_listed(digest)]
 
     def announce_if_intact(self, digest: Digest) -> None:
-        """Check a private file that the manifest lists without a holding, and announce it if it is intact.
+        """Check a file that the manifest lists without a holding, and announce it if it is intact.
 
-        The file comes from a WAL entry, was moved aside before its record arrived, or was retracted by a node on our
-        shared root. The manifest and the WAL outlive a lost root, so neither proves that the file exists.
+        The file comes from a WAL entry, was moved aside before its record arrived, was retracted by a node on our
+        shared root, or was announced under a former store id. The manifest and the WAL outlive a lost root, so
+        neither proves that the file exists.
         """
         if self._is_unannounced(digest):
             self.ctx.emit(CheckHeld(self.ctx.node, (digest,), (digest,)))
@@ -335,10 +336,13 @@ class Publications:
             self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
     def _is_unannounced(self, digest: Digest) -> bool:
-        """Whether the manifest lists a private file with this digest that this node should announce and has not."""
+        """Whether the manifest lists a file with this digest that this node should announce and has not."""
         if self.ctx.excluded or self.ctx.states(digest):
             return False
-        return any(place.private for place in self.ctx.places(digest))
+        places = self.ctx.places(digest)
+        if any(place.private for place in places):
+            return True
+        return bool(places) and self.ctx.stated_only_in_former_store(digest)
 
     def _drop_left_over(self, places: tuple[Place, ...]) -> None:
         """Delete displaced files that no version references, and tell peers. No other cleanup would find them."""

@@ -4,12 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import Kind
 from protocol.replication.conflicts import LABELS_MAX, WRITER_MS
 from protocol.replication.lineage import KNOWN_HEX, NOTE, UNSEEN_MAX
 from protocol.values import OPEN_MARK, SNAPSHOT_MARK, Holding, Record, State
-from tests.support.cores import Bench, fleet, holding, place, record, store_of
+from tests.support.cores import Bench, fleet, holding, only, place, record, store_of
 
 FLEET = fleet(kinds=(Kind("one", versions=1),))
 NAME = "one/selfplay.db"
@@ -77,6 +78,27 @@ def test_a_node_on_a_new_root_does_not_continue_a_file_that_its_manifest_lists_i
     beta.has(old, holding("beta", 1, store=store_of("old")), places=[place("selfplay.db", 1)])
     beta.accepted(NAME, 2)
     assert [version.digest for version in beta.catalog.versions(APART)] == [old.digest]
+
+
+def test_a_node_on_a_new_root_does_not_continue_a_listed_file_that_it_never_announced() -> None:
+    before = machine("old")
+    old = before.accepted(NAME, 1)
+    beta = Bench("beta", FLEET, store_of("new")).has(old, before.core.members.own, places=[place("selfplay.db", 1)])
+    beta.now_ms += 5_000
+    beta.boot().accepted(NAME, 2)
+    assert [version.digest for version in beta.catalog.versions(APART)] == [old.digest]
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_a_file_that_survived_a_change_of_the_store_id_is_announced_and_continued(is_intact: bool) -> None:
+    old = machine("old").accepted(NAME, 1)
+    beta = machine("new", 5_000)
+    beta.has(old, holding("beta", 1, store=store_of("old")), places=[place("selfplay.db", 1)])
+    (check,) = only(beta.done(e.Scanned(1_000, *beta.catalog.scan(("", 0, ""), 100))), f.CheckHeld)
+    beta.done(e.HeldChecked(check.peer, check.asked, check.stays * is_intact, check.audit))
+    assert [held.store for held in beta.catalog.holdings(old.digest)] == [store_of("new")] * is_intact
+    beta.accepted(NAME, 2)
+    assert bool(beta.catalog.versions(APART)) != is_intact
 
 
 def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
