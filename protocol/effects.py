@@ -263,6 +263,7 @@ class Unlink:
     `trash` names the deleted, expired or superseded versions in these files, which are moved to the trash. It is empty
     for surplus replicas and spooled copies. `replicas` lists the digests that stop counting against `max_bytes`. With
     `why`, the manifest still lists the files, and the driver posts `Withdrawn` with that reason for each deleted one.
+    `borrowed` lists a root peer's files of those versions. They stay, and are copied if the trash gets no other file.
     Only `replication.deletion` emits this effect.
     """
 
@@ -270,6 +271,7 @@ class Unlink:
     trash: tuple[Record, ...] = ()
     replicas: tuple[Digest, ...] = ()
     why: str = ""
+    borrowed: tuple[Place, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -196,7 +196,7 @@ class EffectExecutor:
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
-        for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped):
+        for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped, effect.borrowed):
             self.context.report(Report("warning", "not_removed", message))
         if effect.why:
             await self.context.in_thread(self.context.blobstore.revalidator.stop_readers, places)

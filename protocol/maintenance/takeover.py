@@ -4,7 +4,7 @@ A copy counts while any node on its root is alive, but only its holder knows the
 *successor*, which is the first eligible live node in name order, therefore lists the private files of absent nodes. It
 records each under its existing path and announces the copy as its own. Nothing is linked, moved or copied, so this
 works on every file system, and the owner finds its files when it returns. The file of a dropped version stays for
-another day, because the owner may need the same content for a version or a snapshot that it has not announced.
+at least a day, because the owner may need the same content for a version or a snapshot that it has not announced.
 
 After a grace period, the successor also announces the published files that it has indexed, and retracts the copies for
 which it has no file, so that they stop counting.
@@ -47,7 +47,7 @@ class Takeover:
         self._unhashed: dict[str, Record] = {}  # by path
         self._hashing: dict[str, None] = {}
         self._rejected: dict[str, None] = {}  # paths that did not match their digest
-        self._unrecorded: dict[str, int] = {}  # paths whose digest has no record, and since when
+        self._unrecorded: dict[Place, int] = {}  # files whose digest has no record, and since when
         self._published: dict[Digest, NodeId] = {}  # published files that we announce, and their absent holders
 
     def boot(self) -> None:
@@ -76,7 +76,8 @@ class Takeover:
         if absent == list(self._absent):
             return
         self._absent = {node: self._absent.get(node, self.ctx.now_ms) for node in absent}
-        self._found, self._unhashed, self._rejected, self._unrecorded, self._listed_ms = [], {}, {}, {}, 0
+        self._found, self._unhashed, self._rejected, self._listed_ms = [], {}, {}, 0
+        self._unrecorded = {place: since for place, since in self._unrecorded.items() if owner_of(place) in absent}
         self._list_soon()
 
     def _list_soon(self) -> None:
@@ -109,7 +110,7 @@ class Takeover:
             if record is None:
                 self._delete_if_dropped(place)
                 continue
-            self._unrecorded.pop(place.path, None)
+            self._unrecorded.pop(place, None)
             if self._is_served(place.digest):
                 continue
             if not is_composite(record.name) or is_held(place.path) or is_folder_path(place.path):
@@ -164,10 +165,10 @@ class Takeover:
         Without its owner's holding, the file may be an artifact that only the owner's WAL knows, so it stays.
         """
         announced = any(node in self._absent for node in self._holders(place.digest))
-        if not announced or (place.path not in self._unrecorded and len(self._unrecorded) >= REMEMBERED_MAX):
+        if not announced or (place not in self._unrecorded and len(self._unrecorded) >= REMEMBERED_MAX):
             return
-        if self.ctx.now_ms - self._unrecorded.setdefault(place.path, self.ctx.now_ms) >= UNRECORDED_MS:
-            del self._unrecorded[place.path]
+        if self.ctx.now_ms - self._unrecorded.setdefault(place, self.ctx.now_ms) >= UNRECORDED_MS:
+            del self._unrecorded[place]
             self.publications.deletions.unlink_unreferenced((place,))
 
     # --- holdings ---

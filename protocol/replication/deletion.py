@@ -119,8 +119,9 @@ class Deletions:
             self._tell_writers(live, rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             trash = tuple(record for record in live if not is_composite(record.name))
-            ours = [place for place in removable if not self._is_borrowed(place)]
-            unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept])
+            borrowed = tuple(filter(self._is_borrowed, removable))
+            ours = [place for place in removable if place not in borrowed]
+            unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept], borrowed)
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
 
@@ -151,19 +152,23 @@ class Deletions:
                 self._for_writers.setdefault(part.origin, []).extend(retractions.holdings)
 
     def flush(self) -> None:
-        """Send each writer the retractions of this event together."""
+        """Send each writer the retractions of this event together, before any receipt of the same event."""
         queued, self._for_writers = self._for_writers, {}
         for writer, holdings in queued.items():
             for page in pages(Rows(holdings=tuple(holdings))):
-                self.ctx.send(writer, RowsMessage(page))
+                self.ctx.send_first(writer, RowsMessage(page))
 
     def unlink_unreferenced(
-        self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()
+        self,
+        places: Iterable[Place],
+        trash: tuple[Record, ...] = (),
+        replicas: Collection[Digest] = (),
+        borrowed: tuple[Place, ...] = (),
     ) -> tuple[Place, ...]:
         """Unlink and return those of the files whose data no version or pending replication needs."""
         unneeded = tuple(place for place in places if not self._is_referenced(place.digest))
         freed = tuple(dict.fromkeys(place.digest for place in unneeded if place.digest in replicas))
-        self.ctx.emit(Unlink(unneeded, trash, freed))
+        self.ctx.emit(Unlink(unneeded, trash, freed, borrowed=borrowed))
         return unneeded
 
     def unlink_deleted(self, tombstone: Record) -> None:
@@ -198,7 +203,8 @@ class Deletions:
     def _is_borrowed(self, place: Place) -> bool:
         """Whether a file belongs to another node on our root, which may need it for an unsent or unknown version.
 
-        That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day.
+        That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day, if that node had
+        announced the file.
         """
         owner, members = owner_of(place), self.backlog.members
         row = members.row(owner) if owner not in ("", self.ctx.node) else None

@@ -492,9 +492,11 @@ class BlobStore:
         with storage_errors(f"mark {place.path} as recorded"):
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
-    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
+    def unlink(
+        self, places: Sequence[Place], dropped: Sequence[Dropped] = (), borrowed: Sequence[Place] = ()
+    ) -> tuple[str, ...]:
         """Durably remove unmodified files, moving `dropped` versions to the trash. Return why any file was kept."""
-        return self._removal.unlink(places, dropped)
+        return self._removal.unlink(places, dropped, borrowed)
 
     def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
         """Delete stale staging files and claims and, at startup, crash leftovers. Return the bytes freed.

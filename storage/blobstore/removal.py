@@ -49,8 +49,11 @@ class Removal:
     def __post_init__(self) -> None:
         self._unlink_later: dict[str, Place] = {}  # pinned private copies, retried by the next sweep
 
-    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
-        """Remove the files, moving one copy of each `dropped` version to the trash. Return why any file was kept."""
+    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped], borrowed: Sequence[Place]) -> tuple[str, ...]:
+        """Remove the files, moving one copy of each `dropped` version to the trash. Return why any file was kept.
+
+        The `borrowed` files belong to another node on this root. They stay, and the trash gets a copy if it needs one.
+        """
         ranked = sorted(dropped, key=lambda each: (list(TrashReason).index(each.reason), each.record.order))
         wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
@@ -67,6 +70,9 @@ class Removal:
                 self._files.fsync_dir(self.store.root / folder)
             except OSError as error:
                 stayed.append(reason_of(failure(error, f"sync the directory {folder or '.'}")))
+        for place in borrowed:
+            if place.digest in wanted:
+                self._copy_to_trash(place, wanted.pop(place.digest))
         for each in reversed(ranked):
             self._trash.refer(each)
         if dropped:
@@ -79,10 +85,13 @@ class Removal:
             return self._unlink_if_ours(place, wanted)
         except OtherFileSystemError:
             dropped = wanted.pop(place.digest)
+        self._copy_to_trash(place, dropped)
+        return self._unlink_if_ours(place, wanted)
+
+    def _copy_to_trash(self, place: Place, dropped: Dropped) -> None:
         if self._space.can_spare(place.size) and (blob := self.revalidator.open(place, Confidence.SAME)):
             with closing(blob):
                 self._trash.copy_in(dropped, blob)
-        return self._unlink_if_ours(place, wanted)
 
     def _move_to_trash(
         self, place: Place, wanted: dict[Digest, Dropped], path: Path, listing: Path | None = None

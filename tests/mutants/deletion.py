@@ -163,8 +163,8 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "deletes a version without the trash",
         "protocol/replication/deletion.py",
-        "        self.ctx.emit(Unlink(unneeded, trash, freed))",
-        "        self.ctx.emit(Unlink(unneeded, (), freed))",
+        "Unlink(unneeded, trash, freed,",
+        "Unlink(unneeded, (), freed,",
         "-x tests/protocol/core/test_deletion.py",
     ),
     Mutant(

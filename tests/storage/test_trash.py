@@ -78,6 +78,15 @@ def test_a_dropped_file_survives_a_restart_and_expires_after_a_day(tmp_path: Pat
     assert list(again.blobstore.trash.folder.iterdir()) == []
 
 
+def test_a_root_peers_file_stays_and_the_trash_gets_a_copy(tmp_path: Path) -> None:
+    bench, content = Bench(tmp_path), some_bytes(SIZE)
+    record, place = stored(bench, "a", content)
+    del bench.manifest.places[place.path]
+    assert bench.blobstore.unlink([], [Dropped(record, TrashReason.DELETED)], [place]) == ()
+    assert (listed(bench), trashed(bench, record)) == ([record], content)
+    assert (bench.root / place.path).read_bytes() == content
+
+
 def test_a_directory_is_kept_whole(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write("run/step-1/weights", some_bytes(SIZE))

@@ -403,6 +403,21 @@ def test_a_holder_tells_the_writer_directly_if_another_node_made_it_delete_a_par
     assert told == {"gamma"} | ({"beta"} if author == "gamma" else set())
 
 
+def test_the_retraction_of_a_part_reaches_its_writer_before_a_receipt_of_the_same_event(monkeypatch):
+    bench = Bench().boot().connect("beta", "gamma")
+    bench.holds_from("beta", their_part(0, 1), transfer=6)
+    monkeypatch.setattr(bench.core.members, "neighbours", lambda: ["gamma"])
+    following = their_part(1, 7)
+    (publish,) = only(bench.arrives("beta", following), f.Publish)
+    bench.told("gamma", retirement(Retirement(1, through=0), "gamma"))
+    bench.now_ms += 1_000
+    bench.handle(e.Timer("tick"))
+    bench.handle(e.Published(publish.op, ((following, bench.published_at(publish.items[0])),)))
+    messages = [send.message for send in only(bench.settle(), f.Send) if send.peer == "beta"]
+    assert [type(message) for message in messages] == [m.RowsMessage, m.Receipt]
+    assert [held.present for held in messages[0].rows.holdings] == [False]
+
+
 def test_a_new_writer_does_not_rely_on_the_inherited_parts_of_an_earlier_one():
     bench, parent = after_beta()
     alpha = Writing(bench, parent)

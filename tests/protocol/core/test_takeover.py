@@ -73,7 +73,7 @@ def test_the_peers_file_of_a_deleted_name_stays_because_an_unknown_name_may_have
     alpha.done(e.Remove(1, deleted.name))
     alpha.tick()
     assert not alpha.catalog.sharers(deleted.digest)
-    assert [gone for unlink in only(alpha.effects, f.Unlink) for gone in unlink.places] == []
+    assert only(alpha.effects, f.Unlink) == [f.Unlink((), (deleted,), borrowed=(file_of(6),))]
 
 
 def test_an_origin_does_not_repair_a_version_of_which_only_its_root_peer_has_a_file():
@@ -132,6 +132,9 @@ def test_a_file_without_a_record_is_deleted_after_a_day_if_its_owner_had_announc
     alpha = after_death()
     alpha.told("gamma", holding("beta", 5, store=OURS))
     assert only(listed(alpha, file_of(5), file_of(6)), f.Unlink) == []
+    alpha.connect("delta", store=OURS).tick()
+    alpha.loses("delta")  # another absent node does not restart the day
+    alpha.tick()
     alpha.now_ms += UNRECORDED_MS
     assert [unlink.places for unlink in only(listed(alpha, file_of(5), file_of(6)), f.Unlink)] == [(file_of(5),)]
 
