@@ -394,7 +394,7 @@ class Trash:
     def _open(self, entry: _Entry) -> Blob:
         path = self.folder / entry.id
         relpath = path.relative_to(self._store.root).as_posix()
-        if is_folder(self._read(entry).record.name):
+        if is_folder(self._read(entry).record.name) and path.is_dir():  # `copy_in` stores a directory as its archive
             tree = read_tree(path)
             layout = layout_of(path.with_suffix(".listing"), tree)
             place = place_of(

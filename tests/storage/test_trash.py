@@ -102,6 +102,19 @@ def test_a_directory_is_kept_whole(tmp_path: Path) -> None:
     assert list(bench.blobstore.trash.folder.iterdir()) == []
 
 
+def test_a_root_peers_directory_is_readable_from_its_copy_in_the_trash(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.write("run/step-1/weights", some_bytes(SIZE))
+    accepted = bench.blobstore.accept_folder("run/step-1/")
+    record = Record("spore-folder/model/run/step-1", 1, "here", accepted.digest, accepted.blake3, accepted.size)
+    archive = bench.read(record.digest)
+    assert archive
+    assert bench.blobstore.unlink([], [Dropped(record, TrashReason.DELETED)], [accepted.place]) == ()
+    restarted = Bench(tmp_path)
+    restarted.blobstore.trash.reload()
+    assert trashed(restarted, record) == archive
+
+
 def test_a_surplus_copy_and_a_modified_file_are_not_trashed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     _, surplus = stored(bench, "surplus", b"one")
