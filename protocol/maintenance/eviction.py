@@ -21,6 +21,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 
+from protocol.clock import stamp_ms
 from protocol.composites import artifact_name
 from protocol.context import Context
 from protocol.effects import CheckHeld
@@ -39,7 +40,7 @@ ASK_MS = 15_000  # without an answer by then, the copy stays
 PROMISE_MS = 120_000  # how long a confirmed copy is kept: eight times `ASK_MS`
 PROMISES_MAX = 50_000  # above this, nothing more is confirmed
 RETRY_MS = 600_000  # before a failed eviction is tried again
-TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals without a membership change
+TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals since its arrival and any membership change
 
 
 @dataclass(slots=True)
@@ -116,7 +117,8 @@ class Eviction:
         if len(self._candidates) >= CANDIDATES_MAX:
             return
         held = list(holdings)
-        if not any(holding.node == self.ctx.node and holding.store == self.ctx.store for holding in held):
+        ours = next((each for each in held if each.node == self.ctx.node and each.store == self.ctx.store), None)
+        if ours is None:
             return
         if not (self._is_time() or self.series.copies_needed(record)):
             return
@@ -126,7 +128,7 @@ class Eviction:
         sharers = self.ctx.catalog.sharers(record.digest)  # the same data may be wanted here under another name
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
         stays = wanted or not self._is_time() or any(policy.is_target(sharer) for sharer in sharers)
-        if stays and not (self.excess_bytes or outgrown):
+        if (stays or self._is_recent(ours)) and not (self.excess_bytes or outgrown):
             return
         stores = dict.fromkeys(holding.store for holding in held if self.members.is_alive(holding.node))
         if outgrown:
@@ -142,8 +144,14 @@ class Eviction:
     def _is_time(self) -> bool:
         if not self.members.policies_agree():
             return False
-        interval_ms = self.ctx.fleet.routing.auto_sync_interval_seconds * 1000
-        return bool(self.excess_bytes) or self.ctx.now_ms - self._quiet_from_ms >= TRIM_SWEEPS * interval_ms
+        return bool(self.excess_bytes) or self.ctx.now_ms - self._quiet_from_ms >= self._quiet_period_ms()
+
+    def _is_recent(self, ours: Holding) -> bool:
+        """Whether our copy arrived within a quiet period. A user may have asked for it, with `spore sync --to`."""
+        return abs(self.ctx.now_ms - stamp_ms(ours.seq)) < self._quiet_period_ms()
+
+    def _quiet_period_ms(self) -> float:
+        return TRIM_SWEEPS * self.ctx.fleet.routing.auto_sync_interval_seconds * 1000
 
     def _may_evict(self, digest: Digest) -> bool:
         """Whether our copy is a replica held for others that nothing on this node needs."""

@@ -261,7 +261,7 @@ def test_a_coordinator_syncs_artifacts_that_it_does_not_hold() -> None:
 @pytest.mark.soak
 def test_a_coordinator_syncs_more_artifacts_than_one_result_lists() -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "boss": {"excluded": True}}
-    with running(hosts, min_copies=1) as fleet:
+    with running(hosts, min_copies=1, auto_sync_interval_seconds=20) as fleet:  # surplus copies stay for 30 intervals
         for number in range(2_400):
             spore.put(b"%d" % number, kind="npz", name=f"{number}.npz", directory=fleet.nodes["a"].folder)
         at = fleet.nodes["boss"].folder

@@ -244,6 +244,18 @@ def test_a_membership_change_postpones_the_eviction_of_surplus_copies() -> None:
     assert questions(swept(alpha, after_ms=INTERVAL_MS)) == []
 
 
+def test_a_surplus_copy_that_has_just_arrived_stays_although_the_cluster_has_long_been_quiet() -> None:
+    kinds = (Kind("one", versions=1, roles=()),)
+    alpha = Bench(of=fleet(kinds=kinds)).boot().connect("beta", "gamma", "delta", "epsilon")
+    made = next(made for number in range(5, 50) if not alpha.core.policy.is_target(made := record(NAME, number)))
+    number = made.size - 1_000
+    trimmed(alpha)
+    alpha.has(made, holding("gamma", number), holding("delta", number))
+    alpha.holds_from("gamma", made)
+    assert questions(swept(alpha, after_ms=INTERVAL_MS)) == []
+    assert questions(trimmed(alpha)) == ["delta", "gamma"]
+
+
 # --- confirming ---
 
 
