@@ -23,6 +23,7 @@ from protocol.values import (
 )
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
+from simulations.engine.disks import StoreDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.inspection.shared_roots import unserved_copies
@@ -51,7 +52,10 @@ class Verdict:
         if len(folds) > 1 and not (self.may_differ() and self._agree(living)):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         problems = [problem for node in living for problem in self._open_in(node)] + unserved_copies(living)
-        return problems or (self._few_copies() + self._undeleted(living[0]) if living else [])
+        if problems or not living:
+            return problems
+        distinct = living if len(folds) > 1 else living[:1]
+        return self._few_copies() + [problem for node in distinct for problem in self._undeleted(node)]
 
     def _undeleted(self, node: SimNode) -> list[str]:
         """Describe deleted versions that a node still lists. If a crash interrupts a delete, the next sweep ends it."""
@@ -222,9 +226,21 @@ class Verdict:
             holders = [s for s in self.oracle.distinct_stores() if s.store != own and s.holds(record.digest)]
             kept = 1 if is_outgrown(self.oracle, record) else self._needed(record)
             needed = min(kept, len(self._eligible(record)))
-            if len(holders) < needed and self._can_be_found(record.digest):
+            if len(holders) >= needed or not self._can_be_found(record.digest):
+                continue
+            holders += [store for store in self._waiting_in_wal(record) if store.store != own and store not in holders]
+            if len(holders) < needed:
                 problems.append(f"{record.name} of {record.origin} has {len(holders)} copies elsewhere, not {needed}")
         return problems
+
+    def _waiting_in_wal(self, record: Record) -> list[StoreDisk]:
+        """Return the stores of the nodes whose WAL has this content, for a put of their own that no peer can accept."""
+        stores: dict[StoreDisk, None] = {}
+        for node in self.living():
+            puts = [entry.record for entry in node.disk.pending() if entry.record.digest == record.digest]
+            if node.disk.inline(record.digest) and any(map(self._is_unreplicable, puts)):
+                stores[node.store] = None
+        return list(stores)
 
     def _can_be_found(self, digest: Digest) -> bool:
         """Whether a running node can read this content, from its WAL or from an intact file that its manifest lists."""
