@@ -20,8 +20,18 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
-from tests.support.agents import GENEROUS_SECONDS, ROUTING, holds, logged, started, stopped, tool, written
+from node.demo.local_fleet import LocalFleet, LocalFleetError
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    ROUTING,
+    holds,
+    logged,
+    logged_problems,
+    started,
+    stopped,
+    tool,
+    written,
+)
 from tests.support.loop_disks import loop_disk
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd, sshd_in
@@ -52,7 +62,12 @@ class World:
         def failed() -> bool:
             return any(way == transport and all(word in why for word in words) for way, why in self.tried(path))
 
-        self.fleet.until(failed, f"{transport} fails with {' … '.join(words)}", GENEROUS_SECONDS)
+        try:
+            self.fleet.until(failed, f"{transport} fails with {' … '.join(words)}", GENEROUS_SECONDS)
+        except LocalFleetError as error:
+            versions = self.fleet.spore("a", "versions", f"model/{path}", check=False).stdout
+            error.add_note(f"tried: {self.tried(path)}\n{versions}{logged_problems(self.fleet)}")
+            raise
 
     def delivered_by(self, path: str, content: bytes) -> str:
         """Wait until b has the file, and return the transport that delivered it."""
