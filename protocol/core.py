@@ -588,7 +588,11 @@ class NodeCore:
         self.outbound.on_receipt(peer, receipt)
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
-        (self.audits if message.audit else self.eviction).on_confirm(peer, message)
+        if message.audit:
+            self.releases.on_audit_question(message.digests)
+            self.audits.on_confirm(peer, message)
+        else:
+            self.eviction.on_confirm(peer, message)
 
     def _on_held_checked(self, event: e.HeldChecked) -> None:
         if event.audit:

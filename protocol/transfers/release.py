@@ -33,6 +33,7 @@ class Releases:
         self.deletions = deletions
         self._released: list[Record] = []
         self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
+        self._audited: dict[Digest, None] = {}  # pending content that a peer's audit has asked for
         self._check_due_ms = 0
         publications.when_own_published(self.on_published)
 
@@ -55,7 +56,7 @@ class Releases:
         if self._was_deleted_from_root(record, places):
             self._release(record)
             if len(private) < len(places):
-                self._forget(private)
+                self._forget_duplicate(record, removed, private)
             elif private:
                 self._delete_removed(record, removed, private)
             return
@@ -68,6 +69,21 @@ class Releases:
             return
         self._release(record)
         if len(private) < len(places) and not self._needed_privately(record):
+            self._forget_duplicate(record, removed, private)
+
+    def on_audit_question(self, digests: tuple[Digest, ...]) -> None:
+        """Note the pending content whose private copy a peer's `spore safe` may count."""
+        self._audited |= {digest: None for digest in digests if self.backlog.of(digest)}
+
+    def _forget_duplicate(self, record: Record, removed: Place | None, private: tuple[Place, ...]) -> None:
+        """Delete the private copy of a file in the root. Defer that if an audit may have counted only that copy.
+
+        The user may have deleted the file in the root without our knowledge, as while the agent was down.
+        """
+        if private and record.digest in self._audited and self._may_lose_holders(record):
+            self.deletions.postponed[record] = removed
+            self._protected.pop(record.digest, None)
+        else:
             self._forget(private)
 
     def _settle_excluded(self, record: Record, places: tuple[Place, ...]) -> None:
@@ -145,8 +161,9 @@ class Releases:
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
-        if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
+        if (self._protected or self._audited or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
             self._check_due_ms = self.ctx.now_ms + CHECK_MS
+            self._audited = {digest: None for digest in self._audited if self.backlog.of(digest)}
             self._forget_unprotected()
             self._resume_postponed()
 
@@ -222,11 +239,15 @@ class Releases:
         """Delete our spooled copies of a file that its user deleted. Defer that if its holders may be destroyed."""
         if self._is_replica(record.digest):
             return
-        audited = any(self.backlog.members.was_audited(c.node) for c in self.backlog.receipts(record).values())
-        if audited and not self._stays_durable(record):
+        if self._may_lose_holders(record):
             self.deletions.postponed[record] = removed
         elif not any(map(self._protects, held)):
             self.publications.forget(held, lambda: self._remove_private(held))
+
+    def _may_lose_holders(self, record: Record) -> bool:
+        """Whether a version is durable only with nodes that have just run `spore safe`, and may be destroyed."""
+        audited = any(self.backlog.members.was_audited(c.node) for c in self.backlog.receipts(record).values())
+        return audited and not self._stays_durable(record)
 
     def _stays_durable(self, record: Record) -> bool:
         return self.backlog.stays_durable(record, self.publications.policy.series.copies_needed(record))

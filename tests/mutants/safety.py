@@ -132,8 +132,8 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         VERDICT,
         "the origin deletes its copy relying on audited holders",
         "protocol/transfers/release.py",
-        "if audited and not self._stays_durable(record):",
-        "if False:",
+        "return audited and not self._stays_durable(record)",
+        "return False",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
     Mutant(

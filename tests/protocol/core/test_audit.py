@@ -14,7 +14,20 @@ from protocol.gossip.members import AUDITED_MS, STORE_FAILED_MS
 from protocol.shutdown.audits import AUDIT
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import FAILED_STORE
-from tests.support.cores import Bench, digest, fleet, holding, member, offers, only, place, record, sent, store_of
+from tests.support.cores import (
+    Bench,
+    digest,
+    fleet,
+    holding,
+    member,
+    offers,
+    only,
+    place,
+    private,
+    record,
+    sent,
+    store_of,
+)
 
 NAME = "checkpoint/checkpoints/last.ckpt"
 PATH = "checkpoints/last.ckpt"
@@ -222,6 +235,20 @@ def test_an_audited_node_justifies_no_eviction_for_some_minutes():
     assert [alpha.core.members.was_audited(node) for node in ("beta", "gamma")] == [True, True]
     alpha.now_ms += AUDITED_MS
     assert checked(alpha, m.Confirm((digest(1),))) == (digest(1),)
+
+
+@pytest.mark.parametrize("was_asked", [True, False])
+def test_a_private_copy_that_an_audit_has_counted_stays_because_the_original_may_be_gone(was_asked):
+    alpha = Bench(of=THREE).boot().connect("beta", "gamma")
+    made = alpha.accepted(NAME, 1)
+    asked = digest(1 if was_asked else 2)
+    checked(alpha, m.Confirm((asked,), 9, ("beta", "gamma")))
+    alpha.receipt("beta", made)
+    alpha.receipt("gamma", made)
+    alpha.tick()
+    assert (private(1) in alpha.catalog.places(made.digest)) == was_asked
+    alpha.tick(AUDITED_MS)
+    assert alpha.catalog.places(made.digest) == (place(PATH, 1),)
 
 
 # --- lost stores ---
