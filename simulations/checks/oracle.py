@@ -75,7 +75,7 @@ class Oracle(retention.History):
         self.reports: dict[str, int] = {}
         self.answers: dict[str, int] = {}
         self.accepted_at_ms: dict[RecordKey, int] = {}
-        self._emptied: dict[RecordKey, dict[StoreDisk, int]] = {}  # the stores that deleted its content before that
+        self._emptied: dict[RecordKey, dict[StoreDisk, int]] = {}  # the stores that had deleted its content
         self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # the hops that a record took to reach a node
         self._hop: dict[RecordKey, dict[NodeId, int]] = {}
         self._committed: dict[NodeId, dict[RecordKey, None]] = {}
@@ -146,10 +146,6 @@ class Oracle(retention.History):
     def logged(self, node: NodeId, entry: Entry) -> None:
         """Record that a node has synced a version to its write-ahead log, and must not lose the content from now on."""
         self._know(entry.record)
-        if entry.record.key not in self.accepted_at_ms:
-            digest = entry.record.digest
-            former = (store for store in self.distinct_stores() if digest in store.held_since)
-            self._emptied[entry.record.key] = {each: each.writes[digest] for each in former if not each.holds(digest)}
         self.accepted_at_ms.setdefault(entry.record.key, self.schedule.now_ms)
         self._hop.setdefault(entry.record.key, {})[node] = 0
         self._promise(node, entry.record, is_users(entry.source))
@@ -176,6 +172,7 @@ class Oracle(retention.History):
             if node != record.origin:
                 self._received.add(record.key)
             if record.key not in self._committed[node]:
+                self._note_if_emptied(node, record)
                 self._committed[node][record.key] = None
                 first_ms = self.first_ms.setdefault(record.key, self.schedule.now_ms)
                 self.delays_ms[self.schedule.now_ms - first_ms] += 1
@@ -184,6 +181,17 @@ class Oracle(retention.History):
                 self._state(holding)
             if not holding.present:
                 self._retracted_ms[node, holding.store, holding.digest] = self.schedule.now_ms
+
+    def _note_if_emptied(self, node: NodeId, record: Record) -> None:
+        """Note a store that had a version's content, and deleted it before any of its nodes knew the version."""
+        store, digest = self.stores[node], record.digest
+        if digest not in store.held_since or store.holds(digest) or store is self.written_on(record):
+            return
+        nodes = [each for each in self.stores if self.stores[each] is store]
+        knows = any(record.key in self._committed[each] for each in nodes)
+        knew = any(record.key in self._ever_committed.get(each, ()) for each in nodes)
+        if not (knows or knew):
+            self._emptied.setdefault(record.key, {})[store] = store.writes[digest]
 
     def count_rows(self) -> int:
         """Count the records and replica announcements that were ever written."""
@@ -433,7 +441,7 @@ class Oracle(retention.History):
         return [copy for copy in copies if not self.superseded(copy)]
 
     def count_former_holders(self, record: Record) -> int:
-        """Count the stores that had a version's content only for another name, and before the version existed."""
+        """Count the stores that had a version's content only for another name, and before they knew the version."""
         emptied = self._emptied.get(record.key, {})
         return sum(store.writes[record.digest] == writes for store, writes in emptied.items())
 
