@@ -237,7 +237,7 @@ class Oracle(retention.History):
         elif isinstance(message, m.Receipt):
             for holding in message.holdings:
                 self._check_holding(node, holding)
-        elif isinstance(message, m.Confirm):
+        elif isinstance(message, m.Confirm) and not message.audit:  # no deletion waits for the answer to an audit
             self._confirm_ms |= {(node, digest): self.schedule.now_ms for digest in message.digests}
         elif isinstance(message, m.Offer):
             for item in message.parcels:
