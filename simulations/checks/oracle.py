@@ -188,8 +188,9 @@ class Oracle(retention.History):
         if digest not in store.held_since or store.holds(digest) or store is self.written_on(record):
             return
         nodes = [each for each in self.stores if self.stores[each] is store]
-        knows = any(record.key in self._committed[each] for each in nodes)
-        knew = any(record.key in self._ever_committed.get(each, ()) for each in nodes)
+        keys = {record.key, self.conflict_copies.get(record.key, record).key}
+        knows = any(not keys.isdisjoint(self._committed[each]) for each in nodes)
+        knew = any(not keys.isdisjoint(self._ever_committed.get(each, ())) for each in nodes)
         if not (knows or knew):
             self._emptied.setdefault(record.key, {})[store] = store.writes[digest]
 
