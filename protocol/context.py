@@ -340,8 +340,12 @@ class Context:
         return any(holding.store == self.store for holding in self.catalog.holdings(digest))
 
     def held_among(self, digests: Collection[Digest]) -> tuple[Digest, ...]:
-        """Return the digests that our store holds by a committed holding that is not being retracted."""
+        """Return the digests that our store holds by a committed holding, and of which no file is being deleted."""
         withdrawing = {holding.digest for holding in self._holdings.values() if not holding.present}
+        for path, (_, replacement) in self._places.items():
+            leaving = self.catalog.place(path) if replacement is None else None
+            if leaving is not None:
+                withdrawing.add(leaving.digest)  # it may be the only file that still exists
         return tuple([each for each in self.catalog.held_in(self.store, digests) if each not in withdrawing])
 
     def states(self, digest: Digest) -> bool:

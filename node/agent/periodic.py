@@ -80,11 +80,9 @@ async def remove_stale_links(context: AgentContext) -> None:
 
 
 def _is_delivered(context: AgentContext, digest: Digest) -> bool:
-    records = context.manifest.sharers(digest)
-    unreplicated = (
-        context.pending.protects(digest) or context.core.ctx.coming(digest) or context.core.backlog.of(digest)
-    )
-    return bool(records) and not unreplicated and all(context.core.backlog.enough(record, 0, 0) for record in records)
+    if context.pending.protects(digest):
+        return False
+    return context.core.deletions.needs_no_link(digest, context.manifest.sharers(digest))
 
 
 async def count_held(context: AgentContext) -> None:

@@ -294,6 +294,15 @@ class Deletions:
         spare = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
         self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))))
 
+    def needs_no_link(self, digest: Digest, records: Sequence[Record]) -> bool:
+        """Whether the driver may remove a hard link that a crash has left. `records` are the versions with its content.
+
+        Each must be durable without the nodes that have just run `spore safe`, whose audit may have counted the link.
+        """
+        if not records or self.ctx.coming(digest) or self.backlog.of(digest):
+            return False
+        return all(record not in self.postponed and self.backlog.stays_durable(record) for record in records)
+
     # --- backed-up bytes ---
 
     def tick(self) -> None:

@@ -247,8 +247,20 @@ def test_a_private_copy_that_an_audit_has_counted_stays_because_the_original_may
     alpha.receipt("gamma", made)
     alpha.tick()
     assert (private(1) in alpha.catalog.places(made.digest)) == was_asked
+    assert not alpha.core.deletions.needs_no_link(made.digest, [made])
     alpha.tick(AUDITED_MS)
     assert alpha.catalog.places(made.digest) == (place(PATH, 1),)
+    assert alpha.core.deletions.needs_no_link(made.digest, [made])
+
+
+def test_a_node_confirms_no_content_while_it_deletes_one_of_its_files():
+    alpha, _ = holding_node(THREE, origin="alpha")
+    alpha.has(places=[private(1)])
+    alpha.core.publications.forget((private(1),), lambda: None)
+    question = m.Confirm((digest(1),), 9, ("beta", "gamma"))
+    assert checked(alpha, question) == ()
+    alpha.settle()
+    assert checked(alpha, question) == (digest(1),)
 
 
 # --- lost stores ---
