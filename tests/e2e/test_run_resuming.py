@@ -164,7 +164,8 @@ def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
             assert Path(f"{machine.outputs}.2/b.log").read_text() == expected
     with Machine(tmp_path / "disk", store.env) as machine:
         assert machine.spore("restore", "solo", tmp_path / "a", "--to", to) == 0, machine.said()
-        _, name, folder, *options = shlex.split(machine.heard("restore it with: spore (.*)")[1])
+        command = machine.said().partition("restore it with: spore ")[2].splitlines()[0]
+        _, name, folder, *options = shlex.split(command)
         assert machine.spore("restore", name, tmp_path / folder, *options) == 0, machine.said()
         assert (tmp_path / folder / "b.log").read_text() == expected
 
