@@ -17,18 +17,29 @@ KEEP = 3  # the default of `keep`: a checkpoint with this many successors needs 
 
 
 class Rule(StrEnum):
-    """The ways in which a run can fail. docs/internals/testing.md defines them."""
+    """The ways in which a run can fail."""
 
+    # `get` returns neither an acknowledged version nor a later one of the same writer.
     LOST = "lost"
+    # `get` returns something older than an acknowledged version, and no conflict copy excuses that.
     STALE = "stale"
+    # `get` returns content that no user wrote under that name.
     WRONG = "wrong"
+    # A deleted name exists again.
     RESURRECTED = "resurrected"
+    # An acknowledged version is on only one disk, and is not a checkpoint with three successors.
     UNDER_REPLICATED = "under-replicated"
+    # A command acknowledged a version that was on no other machine's disk.
     PREMATURE = "premature"
+    # A user's file differs from what the user wrote.
     MODIFIED = "modified"
+    # A deleted path exists again.
     REAPPEARED = "reappeared"
+    # A run keeps more than seven saves, or eight once a guest has continued it.
     UNBOUNDED = "unbounded"
+    # An agent exited by itself, or an agent or command printed a traceback.
     CRASHED = "crashed"
+    # A command hangs, or `safe` keeps saying no after the faults have ended.
     STUCK = "stuck"
 
 
