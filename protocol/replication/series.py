@@ -245,7 +245,7 @@ class Series:
         The answer comes from the manifest, not from the last sweep. It may be `LISTING_MS` old, and it is incomplete in
         a directory of more than `LISTING_MAX` records.
         """
-        name = record.conflict_of or record.name
+        name = record.original_name
         found, folder = series_in(replace(record, name=name)), name.rpartition("/")[0]
         if found is None:
             return []
@@ -263,7 +263,7 @@ class Series:
 
     def successors(self, record: Record) -> Iterator[Record]:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
-        name, kind = record.conflict_of or record.name, self.ctx.kind(record.name)
+        name, kind = record.original_name, self.ctx.kind(record.name)
         order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
         for member in self.members(record) if series_of(name) else self.ctx.catalog.versions(name):
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
@@ -284,14 +284,14 @@ class Series:
     def outlives_expiry(self, record: Record) -> bool:
         """Whether this is the checkpoint that its run would resume from: no newer one has a copy."""
         kind = self.ctx.kind(record.name)
-        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.conflict_of or record.name):
+        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.original_name):
             return False
         return not any(map(self._has_copy, self.successors(record)))
 
     def is_newest_checkpoint(self, record: Record) -> bool:
         """Whether this is a checkpoint, and no newer one of its series exists on this node or elsewhere."""
         kind = self.ctx.kind(record.name)
-        if kind is None or not _is_checkpoint(kind, record.conflict_of or record.name):
+        if kind is None or not _is_checkpoint(kind, record.original_name):
             return False
         return not any(self.ctx.places(newer.digest) or self._has_copy(newer) for newer in self.successors(record))
 

@@ -149,7 +149,7 @@ def has_expired(history: History, record: Record) -> bool:
         or age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000
     ):
         return False
-    name = record.conflict_of or record.name
+    name = record.original_name
     later = (r for each in _series_names(history, name) for r in history.by_name[each].values())
     copied = (r for r in later if history.copies(r) or len(history.stores) == 1)
     return series_of(name) is None or any(_follows(history, r, replace(record, name=name)) for r in copied)

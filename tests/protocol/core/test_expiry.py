@@ -10,6 +10,7 @@ from protocol import messages as m
 from protocol.clock import scanned
 from protocol.fleet import Host, Kind
 from protocol.maintenance.sweep import FIRST_MS
+from protocol.replication.conflicts import set_apart
 from protocol.values import Batch, Record, State
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, sent
 
@@ -80,6 +81,17 @@ def test_a_pending_conflict_copy_expires_if_its_version_has_become_durable() -> 
     assert [pending.record.name for pending in alpha.core.backlog.of(digest(5))] == ["one/games.db~label"]
     alpha.now_ms += 2 * DAY_MS
     assert "one/games.db~label" in forgotten(swept(alpha.connect("beta", "gamma")))
+
+
+@pytest.mark.parametrize("name", ["checkpoint-5", "last.ckpt"])
+def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_expire(name: str) -> None:
+    """A version below a tombstone is dropped only once it has a conflict copy, so the nodes would make it forever."""
+    alpha = ready()
+    first = set_apart(record(f"one/{name}", 5, at_ms=OLD), "beta")
+    second = set_apart(first, "beta")
+    alpha.told("beta", second, holding("beta", 5))
+    assert forgotten(swept(alpha)) == []
+    assert alpha.catalog.versions(second.name) == (second,)
 
 
 def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
