@@ -27,6 +27,7 @@ from protocol.context import Context, Continuation, Failure
 from protocol.effects import Release, Unlink
 from protocol.events import DiskChanged
 from protocol.fleet import WATCH_KIND
+from protocol.gossip.members import Membership
 from protocol.gossip.rumors import pages
 from protocol.log_events import LogEvent
 from protocol.messages import RowsMessage
@@ -119,7 +120,7 @@ class Deletions:
             self._tell_writers(live, rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             trash = tuple(record for record in live if not is_composite(record.name))
-            borrowed = tuple(filter(self._is_borrowed, removable))
+            borrowed = tuple(place for place in removable if is_root_peers_file(self.backlog.members, place))
             ours = [place for place in removable if place not in borrowed]
             unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept], borrowed)
             for record in live:
@@ -199,16 +200,6 @@ class Deletions:
 
     def _is_referenced(self, digest: Digest) -> bool:
         return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
-
-    def _is_borrowed(self, place: Place) -> bool:
-        """Whether a file belongs to another node on our root, which may need it for an unsent or unknown version.
-
-        That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day, if that node had
-        announced the file.
-        """
-        owner, members = owner_of(place), self.backlog.members
-        row = members.row(owner) if owner not in ("", self.ctx.node) else None
-        return row is not None and row.store == self.ctx.store and owner not in members.removed
 
     def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether deleting an artifact should also delete the user's original file.
@@ -407,6 +398,17 @@ def is_ours(place: Place) -> bool:
 def _written_after(tombstone: Record, place: Place) -> bool:
     """Whether a user wrote this file after its name was deleted."""
     return place.mtime_ns > stamp_ms(tombstone.hlc) * 1_000_000 and not tombstone.deletes(place.digest)
+
+
+def is_root_peers_file(members: Membership, place: Place) -> bool:
+    """Whether a file belongs to another node on our root, which may need it for an unsent or unknown version.
+
+    That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day, if that node had
+    announced the file.
+    """
+    owner, ctx = owner_of(place), members.ctx
+    row = members.row(owner) if owner not in ("", ctx.node) else None
+    return row is not None and row.store == ctx.store and owner not in members.removed
 
 
 def owner_of(place: Place) -> NodeId:

@@ -19,6 +19,7 @@ from protocol.names import PEERS_FOLDER, beside_path, is_composite, is_hidden, p
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.conflicts import continues
 from protocol.replication.control_records import ControlRecords
+from protocol.replication.deletion import is_root_peers_file
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import names_removed
 from protocol.replication.retirements import Retirements
@@ -55,8 +56,13 @@ class Policy:
         """Whether this node may tell a sender that our store has a version.
 
         A part belongs to the one node on a shared root that stored it, which may delete it without knowing this record.
+        That also holds for a file that we have taken over, because its owner may only be cut off.
         """
-        return self.ctx.states(record.digest) if is_composite(record.name) else self.ctx.holds(record.digest)
+        if not is_composite(record.name):
+            return self.ctx.holds(record.digest)
+        places = self.ctx.places(record.digest)
+        is_borrowed = bool(places) and all(is_root_peers_file(self.members, place) for place in places)
+        return self.ctx.states(record.digest) and not is_borrowed
 
     def receives(self, kind: str) -> bool:
         """Whether this node may hold a kind, according to the hosts file or its join token."""

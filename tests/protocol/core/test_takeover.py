@@ -174,6 +174,16 @@ def test_a_node_acknowledges_no_part_that_only_another_node_on_its_root_holds():
     assert sent(alpha.hears("gamma", query), m.IndirectQuery) == []
 
 
+def test_a_part_that_was_taken_over_is_acknowledged_only_with_a_file_of_our_own():
+    """Its owner may only be cut off, and then deletes its file without knowing the record that was acknowledged."""
+    alpha = after_death(PART)
+    listed(alpha, file_of(5))
+    assert not alpha.core.policy.can_acknowledge(PART)
+    assert [peer for peer, _ in sent(alpha.holds_from("gamma", PART), m.Receipt)] == ["gamma"]
+    assert len(alpha.catalog.places(PART.digest)) == 2
+    assert alpha.core.policy.can_acknowledge(PART)
+
+
 def test_a_node_fetches_a_root_peers_part_if_its_sender_cannot_upload_it():
     alpha = group(PART)
     alpha.offer("gamma", PART)
