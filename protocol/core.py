@@ -219,7 +219,7 @@ class NodeCore:
             m.Take: self.outbound.on_take,
             m.Receipt: self._on_receipt,
             m.UploadRequest: self.outbound.on_upload_request,
-            m.IndirectQuery: self.outbound.indirect_queries.on_indirect_query,
+            m.IndirectQuery: self._on_indirect_query,
             m.Unreachable: self.inbound.on_unreachable,
             m.ScopeWanted: lambda peer, message: None,  # only guests send it, and `self.guests` reads their messages
             m.ScopePage: self.link.on_page if self.link else lambda peer, message: None,
@@ -586,6 +586,14 @@ class NodeCore:
         self.rumors.on_rows(peer, Rows(holdings=receipt.holdings))
         self.evacuation.on_receipt(peer, receipt)
         self.outbound.on_receipt(peer, receipt)
+
+    def _on_indirect_query(self, peer: NodeId, query: m.IndirectQuery) -> None:
+        self.outbound.indirect_queries.on_indirect_query(peer, query, self._acknowledges_indirectly)
+
+    def _acknowledges_indirectly(self, record: Record) -> bool:
+        """Whether this node has its own copy. If not, it may make one from a root peer's file for the next query."""
+        self.publications.copy_if_borrowed(record)
+        return self.ctx.states(record.digest) and not self.policy.is_borrowed_part(record)
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
         if message.audit:

@@ -60,9 +60,12 @@ class Policy:
         """
         if not is_composite(record.name):
             return self.ctx.holds(record.digest)
-        places = self.ctx.places(record.digest)
-        is_borrowed = bool(places) and all(is_root_peers_file(self.members, place) for place in places)
-        return self.ctx.states(record.digest) and not is_borrowed
+        return self.ctx.states(record.digest) and not self.is_borrowed_part(record)
+
+    def is_borrowed_part(self, record: Record) -> bool:
+        """Whether our only files of a part are those that we have taken over from a node on our root."""
+        places = self.ctx.places(record.digest) if is_composite(record.name) else ()
+        return bool(places) and all(is_root_peers_file(self.members, place) for place in places)
 
     def receives(self, kind: str) -> bool:
         """Whether this node may hold a kind, according to the hosts file or its join token."""

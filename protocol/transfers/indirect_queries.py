@@ -58,7 +58,7 @@ class IndirectQueries:
             self.ctx.send(through, IndirectQuery(self.ctx.node, node, asked, answer=False))
         self._turn += INTERMEDIARIES
 
-    def on_indirect_query(self, peer: NodeId, query: IndirectQuery) -> None:
+    def on_indirect_query(self, peer: NodeId, query: IndirectQuery, acknowledges: Callable[[Record], bool]) -> None:
         """Handle a query or answer that is addressed to us, or forward it by one hop."""
         by, to = query.asker, query.asked
         if query.answer:
@@ -70,7 +70,7 @@ class IndirectQueries:
             self._answered(query)
         elif not self.members.is_store_failing:
             records = [self.ctx.catalog.record(key) for key in query.keys]
-            held = tuple(record.key for record in records if record is not None and self.ctx.states(record.digest))
+            held = tuple(record.key for record in records if record is not None and acknowledges(record))
             if held:
                 self.ctx.send(peer, replace(query, keys=held, answer=True))
 

@@ -109,6 +109,17 @@ class Publications:
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
 
+    def copy_if_borrowed(self, record: Record) -> bool:
+        """Copy a part that we have taken over to a file of our own, so that we can acknowledge it afterwards.
+
+        Returns whether that is under way. The sender of an inherited part may not have its content.
+        """
+        if not (self.policy.is_borrowed_part(record) and self.policy.members.own.accepting):
+            return False
+        if not self.is_due(record):
+            self.publish_later(record)
+        return True
+
     def _has_outdated_path(self, own: Record) -> bool:
         """Whether the path of our own version has a removed version, or still an older replica after a failed write."""
         return self.policy.replaces_file(own) or (

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -174,14 +176,22 @@ def test_a_node_acknowledges_no_part_that_only_another_node_on_its_root_holds():
     assert sent(alpha.hears("gamma", query), m.IndirectQuery) == []
 
 
-def test_a_part_that_was_taken_over_is_acknowledged_only_with_a_file_of_our_own():
+@pytest.mark.parametrize("is_indirect", [False, True])
+def test_a_part_that_was_taken_over_is_acknowledged_only_with_a_file_of_our_own(is_indirect):
     """Its owner may only be cut off, and then deletes its file without knowing the record that was acknowledged."""
     alpha = after_death(PART)
     listed(alpha, file_of(5))
     assert not alpha.core.policy.can_acknowledge(PART)
-    assert [peer for peer, _ in sent(alpha.holds_from("gamma", PART), m.Receipt)] == ["gamma"]
-    assert len(alpha.catalog.places(PART.digest)) == 2
-    assert alpha.core.policy.can_acknowledge(PART)
+    query = m.IndirectQuery("delta", "alpha", (PART.key,), answer=False)
+    out = alpha.hears("gamma", query) if is_indirect else []
+    assert sent(out, m.IndirectQuery) == []
+    assert bool(only(out, f.Publish)) == is_indirect
+    out += alpha.offer("gamma", PART)
+    assert [take.refused for _, take in sent(out, m.Take)] == [(m.BUSY,)]
+    (publish,) = only(out, f.Publish)  # from the local file, because the sender may not have the content
+    alpha.done(e.Published(publish.op, ((PART, file_of(5, ".alpha")),)))
+    assert [take.refused for _, take in sent(alpha.offer("gamma", PART, transfer=8), m.Take)] == [(m.HAVE,)]
+    assert len(sent(alpha.hears("gamma", query), m.IndirectQuery)) == 1
 
 
 def test_a_node_fetches_a_root_peers_part_if_its_sender_cannot_upload_it():
