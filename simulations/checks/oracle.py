@@ -310,7 +310,10 @@ class Oracle(retention.History):
         if request.digest is not None and record.digest != request.digest:
             self.violation(f"{node} answered a put of {request.name} with the digest of different content")
         disk, store = self.disks[node], self.stores[node]
-        safe = record.key in disk.wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
+        logged = (entry.record for entry in disk.pending() if isinstance(entry.source, Inline))
+        is_repeated = any((each.name, each.digest) == (record.name, record.digest) for each in logged)
+        in_wal = record.key in disk.wal or is_repeated  # the answer may name another node's equal version
+        safe = in_wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
         lost_ms = [at_ms for at_ms, where in self.destroyed.get(record.digest, ()) if where is store]
         if not safe and store.gone and self.schedule.now_ms in lost_ms:
             return  # the root vanished in the instant of the answer, which no node can know
