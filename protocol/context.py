@@ -299,6 +299,9 @@ class Context:
             return True
         return record.key in self._logged_last
 
+    def names_being_committed(self) -> Collection[str]:
+        return self._records.keys()
+
     def is_naming(self, record: Record) -> bool:
         """Whether this version's file is being moved to its path in the root."""
         return any(record.key in keys for keys in self._naming.values())

@@ -20,6 +20,7 @@ from simulations.engine.rng import between
 if TYPE_CHECKING:
     from simulations.fakes.node import SimNode
 
+COMMIT_POLL_MS = 20  # as in `node.backup.streams.copier`
 BUCKET = "s3://simulated"
 UPLOAD_MS = (50, 4_000)
 FAILURE_CHANCE = 0.2  # per attempt; a failed upload is retried
@@ -84,6 +85,9 @@ class Uploader:
 
     def _prune(self, stream: str) -> None:
         """Delete the documents and parts of a stream that the backup's rules no longer keep."""
+        if self.node.core.streams.is_retiring(stream):
+            self.node.later(COMMIT_POLL_MS, self._prune, stream)
+            return
         oracle, epochs = self.node.env.oracle, self.node.core.streams.epochs(stream)
         stored = [r for r in oracle.bucket.values() if is_composite(r.name) and called(r.name) == stream]
         objects = {record.digest.hex(): PartObject(record.digest.hex(), record.digest, 0) for record in stored}

@@ -276,6 +276,16 @@ def test_a_part_stays_until_its_retirement_is_on_disk():
     assert alpha.contents() == [1, 3, 101, 103]
 
 
+@pytest.mark.parametrize("end", [Bench.settle, Bench.fail])
+def test_a_backup_may_not_be_pruned_while_a_retirement_is_being_committed(end):
+    alpha, _ = unsent_snapshots(3)
+    (event,) = alpha.writer.prune(newest(1))
+    alpha.bench.handle(event)
+    assert (alpha.view.is_retiring(STREAM), alpha.view.is_retiring(f"{STREAM}2")) == (True, False)
+    end(alpha.bench)
+    assert not alpha.view.is_retiring(STREAM)
+
+
 def test_a_retired_part_is_deleted_although_its_file_was_being_recorded_again():
     alpha, _ = unsent_snapshots(3)
     alpha.post(*alpha.writer.prune(newest(1)))
