@@ -282,7 +282,8 @@ class Deletions:
 
     def unlink_spare(self, places: Iterable[Place]) -> None:
         """Unlink spore's own copies that the manifest no longer lists, unless a pending replication needs them."""
-        spare = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
+        unlisted = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
+        spare = (place for place in unlisted if self.ctx.place(place.path) is None)  # a put may be listing it again
         self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))))
 
     def needs_no_link(self, digest: Digest, records: Sequence[Record]) -> bool:

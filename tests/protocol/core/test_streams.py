@@ -286,6 +286,15 @@ def test_a_backup_may_not_be_pruned_while_a_retirement_is_being_committed(end):
     assert not alpha.view.is_retiring(STREAM)
 
 
+def test_a_spare_file_stays_if_a_commit_in_flight_lists_it_again():
+    bench = Bench().boot().has(places=[private(1)])
+    bench.core.publications.forget((private(1),), lambda: bench.core.deletions.unlink_spare([private(1)]))
+    (forgetting,) = only(bench.handle(bench.put("model/x", 1, watched=False)), f.Commit)[:1]
+    bench.catalog.apply([forgetting.batch])
+    out = bench.handle(e.Durable(forgetting.seq))
+    assert [unlink.places for unlink in only(out, f.Unlink)] == [()]
+
+
 def test_a_retired_part_is_deleted_although_its_file_was_being_recorded_again():
     alpha, _ = unsent_snapshots(3)
     alpha.post(*alpha.writer.prune(newest(1)))
