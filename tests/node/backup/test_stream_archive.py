@@ -111,6 +111,7 @@ def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(cat
     context.core.streams.ctx.catalog.below.return_value = []
     context.core.streams.ctx.current.return_value = None
     context.core.streams.epochs.return_value = epochs(retirement=Retirement(5, through=4))
+    context.core.streams.is_retiring.return_value = False
     context.core.anti_entropy.is_catching_up.return_value = catching_up
     copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
     copier.archive.survey()
