@@ -28,7 +28,7 @@ from protocol.names import (
 from protocol.replication import protected_copies
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.lineage import Lineages, lineage_fields
-from protocol.replication.pending import ReplicationBacklog, Wait
+from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
 from protocol.replication.save_times import with_save_time
 from protocol.replication.series import Series
@@ -557,10 +557,11 @@ class Acceptance:
             self._report_loss(record.digest, "its file was removed or changed")
 
     def on_retractions(self, holdings: Iterable[Holding]) -> None:
-        """Stop offering a version whose file the user removed, once its last remote copy is gone too."""
+        """Stop offering a version whose file the user removed or changed, once its last remote copy is gone too."""
         for digest in (holding.digest for holding in holdings if holding.node != self.ctx.node):
-            is_removed = any(pending.removed is not None for pending in self.backlog.of(digest))
-            if is_removed and not (self.backlog.has_bytes(digest) or self.backlog.copies_of(digest)):
+            if any(map(_depends_on_users_file, self.backlog.of(digest))) and not (
+                self.backlog.has_bytes(digest) or self.backlog.copies_of(digest)
+            ):
                 self._report_loss(digest, "its file was removed or changed, and its only other copy is gone")
 
     def _report_replaced(self, replaced: Place | None) -> None:
@@ -586,6 +587,13 @@ class Acceptance:
                     self.ctx.report("error", "lost", said)
                 self.backlog.drop(pending.record.key)
                 self.ctx.emit(Release(self.backlog.released_with(pending.record)))
+
+
+def _depends_on_users_file(pending: PendingReplication) -> bool:
+    """Whether a user has removed a version's file, or may have overwritten a file of which spore kept no copy."""
+    if pending.removed is not None:
+        return True
+    return pending.own and not pending.kept and not is_composite(pending.record.name)
 
 
 def write_failure(what: str, error: str) -> Reason:

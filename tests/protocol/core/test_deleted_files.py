@@ -153,3 +153,14 @@ def test_the_copy_of_a_deleted_file_is_kept_while_its_holders_may_be_destroyed(d
     alpha.tick(AUDITED_MS)
     assert alpha.catalog.places(made.digest) == (private(5),) * destroyed
     assert published_paths(alpha.effects) == []
+
+
+def test_an_overwritten_version_is_given_up_once_its_only_other_copy_is_gone() -> None:
+    alpha, large = ready(), 100_000
+    old = alpha.accepted(NAME, large, source=f.Referenced(place(PATH, large)))
+    alpha.receipt("beta", old)
+    alpha.accepted(NAME, 6)
+    assert old.key in alpha.core.backlog.open
+    out = alpha.told("beta", holding("beta", large, seq=1 << 62, present=False))
+    assert f.Release((old,)) in out
+    assert old.key not in alpha.core.backlog.open
