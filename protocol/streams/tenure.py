@@ -27,6 +27,7 @@ CLAIMS = f"{RESERVED_KIND}/run-claims/{WATCH_KIND}/"
 # How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
 ANSWER_HERE_MS, ANSWER_ALIVE_MS, ANSWER_DOWN_MS = 3_000, 15_000, 1_000
 ANNOUNCE_MS = 5_000  # for the peers to hear of a new term
+FIRST_TERM_MS = 2_000  # for all nodes to answer: a majority of replaced machines may not know that a run exists
 CONCLUDE_MS = 500  # to hear of a later attempt, before the last snapshot of this one is called safe
 CONCLUDE_WAITS_MS = (CONCLUDE_MS, 3_000)  # the second if no peer has answered yet; the link may be slow
 
@@ -90,12 +91,15 @@ def _displace(
     return outcome
 
 
-def _reach_majority(view: StreamView, timer: Timer) -> Procedure[bool]:
-    """Wait until a majority has answered."""
+def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Procedure[bool]:
+    """Wait until a majority has answered, and up to `for_all_ms` for the other persistent nodes."""
     since_ms, deadline_ms = timer.now_ms(), timer.elapsed_ms() + ANNOUNCE_MS
+    all_deadline_ms = timer.elapsed_ms() + for_all_ms
     yield CatchUp(Quorum.of(view).to_dial())
     while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms())):
-        if Quorum.of(view).may_start_term(view.level_with(since_ms)):
+        quorum, answered = Quorum.of(view), view.level_with(since_ms)
+        waits_for_all = timer.elapsed_ms() < all_deadline_ms and not quorum.have_all_answered(answered)
+        if quorum.may_start_term(answered) and not waits_for_all:
             return True
         if timer.elapsed_ms() >= deadline_ms:
             break
@@ -109,8 +113,9 @@ def take(view: StreamView, timer: Timer, run: str, token: str, has_caught_up: bo
     if not has_caught_up or Quorum.of(view).is_outnumbered():
         yield leases.written(view.ctx, run, token, RUNNING)
         return Granted(0)
+    is_first = leases.current_lease(view.ctx, run) is None
     yield leases.written(view.ctx, run, token, RUNNING, announced=leases.next_term(view.ctx, run))
-    return (yield from _start_term(view, timer, run, token))
+    return (yield from _start_term(view, timer, run, token, FIRST_TERM_MS if is_first else 0))
 
 
 def _claim(view: StreamView, timer: Timer, run: str, lease: Lease) -> Procedure[NodeId | None]:
@@ -132,9 +137,11 @@ def _answer_ms(view: StreamView, writer: NodeId) -> int:
     return ANSWER_ALIVE_MS if view.members.is_alive(writer) else ANSWER_DOWN_MS
 
 
-def _start_term(view: StreamView, timer: Timer, run: str, token: str) -> Procedure[Granted | Overtaken]:
+def _start_term(
+    view: StreamView, timer: Timer, run: str, token: str, for_all_ms: int
+) -> Procedure[Granted | Overtaken]:
     """Start the announced term once a majority has answered."""
-    has_majority = yield from _reach_majority(view, timer)
+    has_majority = yield from _reach_majority(view, timer, for_all_ms)
     lease = leases.current_lease(view.ctx, run)
     if lease is None or lease.token != token:
         return Overtaken()

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -131,3 +133,23 @@ def test_a_node_that_loses_its_majority_while_it_waits_does_not_replace_a_silent
 def test_force_replaces_a_silent_writer_without_a_term():
     outcome, lease = acquire_from_a_silent_writer(lambda bench: None, forced=True)
     assert (outcome, lease.token, lease.is_held_by("alpha")) == (tenure.Granted(0), "own", False)
+
+
+@pytest.mark.parametrize("knows_the_run", [True, False])
+def test_a_first_term_waits_briefly_for_the_node_that_may_remember_the_run(knows_the_run):
+    run = Run()
+    run.bench.loses("delta")
+    began_ms = run.bench.now_ms
+    earlier = record(leases.LEASES + "run7", 0, "delta", began_ms + 40_000, meta=leases.Lease("running", "old").meta())
+
+    def answer():
+        run.bench.compares("gamma")
+        if knows_the_run and run.bench.now_ms > began_ms + 300:
+            run.bench.connect("delta").told("delta", earlier)
+            run.bench.compares("delta")
+
+    outcome = execute(run, tenure.take(run.view, BenchTimer(run.bench), "run7", "own", True), answer)
+    if knows_the_run:
+        assert outcome == tenure.Overtaken()
+    else:
+        assert outcome.term
