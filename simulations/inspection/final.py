@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from protocol.clock import stamp_ms
-from protocol.composites import retired_epoch
-from protocol.holds import hold_of
+from protocol.composites import EPOCH_RECORDS_MAX, position_of, retired_epoch
+from protocol.holds import HELD, hold_of
 from protocol.names import is_composite, publication_path, publishable
 from protocol.placement.lanes import in_filter
 from protocol.replication.retention import TOMBSTONE_MS
@@ -67,7 +67,22 @@ class Verdict:
     def may_differ(self) -> bool:
         """Whether final manifests may differ: there are old-release nodes, expiring artifacts or lost ones."""
         may_expire = any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
-        return bool(self.oracle.old_nodes or may_expire or self._futile_digests())
+        if self.oracle.old_nodes or may_expire or self._futile_digests():
+            return True
+        return any(map(self._held_by_slow_clock, self.living()))
+
+    def _is_kept_for_slow_clock(self, record: Record) -> bool:
+        """Whether only a node with a slow clock still protects a part or an index, which the others refuse."""
+        if not is_composite(record.name) or not self.oracle.superseded(record):
+            return False
+        return any(position_of(record.name).epoch in self._held_by_slow_clock(node) for node in self.living())
+
+    def _held_by_slow_clock(self, node: SimNode) -> set[str]:
+        """Return the epochs with a protection that is in force by this node's clock, and has ended by another's."""
+        latest_ms = max(each.clock_ms() for each in self.living())
+        holds = filter(None, map(hold_of, node.disk.catalog.below(HELD, EPOCH_RECORDS_MAX)))
+        active = (hold for hold in holds if hold.is_active(node.clock_ms()))
+        return {hold.position.epoch for hold in active if not hold.is_active(latest_ms)}
 
     def offers_in_vain(self) -> bool:
         """Whether an origin still offers a version that expired, or was lost with a root, before it was replicated."""
@@ -89,7 +104,10 @@ class Verdict:
         An old-release node lists the conflict copy of deleted content, and retired parts, until it is upgraded. A
         version that expires before it is replicated stays on its origin alone, because the peers reject it.
         The origin of a version that was lost with its root lists and offers it, and the peers drop it again.
+        A node with a slow clock keeps a protected snapshot longer.
         """
+        if self._is_kept_for_slow_clock(record):
+            return True
         if record.origin in self.oracle.former and self.nodes[record.origin].disk.protects(record.digest):
             return self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record)
         if node.disk.protects(record.digest) and has_expired(self.oracle, record):
@@ -111,9 +129,11 @@ class Verdict:
         core = node.core
         futile = self._futile_digests() | self._unfitting_digests(node)
         futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
+        stuck = self._stuck_repairs(node)
+        stuck += [each.record for each in core.backlog.open.values() if self._is_kept_for_slow_clock(each.record)]
+        futile |= {record.digest for record in stuck}
         incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
-        stuck = self._stuck_repairs(node)
         pending = [each.record for each in core.backlog.open.values() if each.record not in stuck]
         counts = (
             ("pending replications", sum(not self._is_unreplicable(record) for record in pending)),
@@ -259,7 +279,7 @@ class Verdict:
             kind, listed = self.oracle.kind(name), (recent if is_composite(name) else catalog).versions(name)
             versions = [r for r in listed if r.state is State.LIVE and r.digest != NO_DIGEST]
             live += versions[: kind.versions if kind else 1]
-        return [record for record in live if not has_expired(self.oracle, record)]
+        return [r for r in live if not (has_expired(self.oracle, r) or self._is_kept_for_slow_clock(r))]
 
     # --- safety at the end of the run ---
 
