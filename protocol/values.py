@@ -112,8 +112,13 @@ class Record:
         """The name under which this version was saved, also if it is a conflict copy of a conflict copy."""
         if not self.conflict_of:
             return self.name
+        label = self.name.removeprefix(f"{self.conflict_of}~")
+        writer = label.partition("~")[0]  # begins each label; the user's name may contain a `~` too
         folder, slash, last = self.conflict_of.rpartition("/")
-        return folder + slash + last.partition("~")[0]
+        pieces = last.split("~")
+        if writer in pieces[1:]:
+            pieces = pieces[: pieces.index(writer, 1)]
+        return folder + slash + "~".join(pieces)
 
     @property
     def ranked_by(self) -> bytes:

@@ -1,6 +1,7 @@
 """Expiry, `rm --expire` and propagated deletes remove only the versions that policy names, permanently."""
 
 from dataclasses import replace
+from functools import reduce
 
 import pytest
 
@@ -92,6 +93,12 @@ def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_ex
     alpha.told("beta", second, holding("beta", 5))
     assert forgotten(swept(alpha)) == []
     assert alpha.catalog.versions(second.name) == (second,)
+
+
+@pytest.mark.parametrize("name", ["one/last.ckpt", "one/lr~0.1.pt", "one/~beta/last.ckpt", "one/beta~2", "one/x~"])
+@pytest.mark.parametrize("labels", [(), ("beta",), ("beta", "beta"), ("beta~2", "beta"), ("beta", "beta~2", "beta")])
+def test_a_conflict_copy_knows_the_name_that_the_user_chose(name: str, labels: tuple[str, ...]) -> None:
+    assert reduce(set_apart, labels, record(name, 5)).original_name == name
 
 
 def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
