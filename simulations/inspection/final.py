@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, position_of, retired_epoch
-from protocol.holds import HELD, hold_of
+from protocol.holds import HELD, Hold, hold_of
 from protocol.names import is_composite, publication_path, publishable
 from protocol.placement.lanes import in_filter
 from protocol.replication.retention import TOMBSTONE_MS
@@ -75,14 +75,16 @@ class Verdict:
         """Whether only a node with a slow clock still protects a part or an index, which the others refuse."""
         if not is_composite(record.name) or not self.oracle.superseded(record):
             return False
-        return any(position_of(record.name).epoch in self._held_by_slow_clock(node) for node in self.living())
+        position = position_of(record.name)
+        holds = (hold for node in self.living() for hold in self._held_by_slow_clock(node))
+        return any(hold.position.epoch == position.epoch and hold.keeps(position.number) for hold in holds)
 
-    def _held_by_slow_clock(self, node: SimNode) -> set[str]:
-        """Return the epochs with a protection that is in force by this node's clock, and has ended by another's."""
+    def _held_by_slow_clock(self, node: SimNode) -> list[Hold]:
+        """Return the protections that are in force by this node's clock, and have ended by another's."""
         latest_ms = max(each.clock_ms() for each in self.living())
         holds = filter(None, map(hold_of, node.disk.catalog.below(HELD, EPOCH_RECORDS_MAX)))
         active = (hold for hold in holds if hold.is_active(node.clock_ms()))
-        return {hold.position.epoch for hold in active if not hold.is_active(latest_ms)}
+        return [hold for hold in active if not hold.is_active(latest_ms)]
 
     def offers_in_vain(self) -> bool:
         """Whether an origin still offers a version that expired, or was lost with a root, before it was replicated."""
@@ -257,7 +259,8 @@ class Verdict:
         """Return the stores of the nodes whose WAL has this content, for a put of their own that no peer can accept."""
         stores: dict[StoreDisk, None] = {}
         for node in self.living():
-            puts = [entry.record for entry in node.disk.pending() if entry.record.digest == record.digest]
+            pending = [entry.record for entry in node.disk.pending()]
+            puts = [put for put in pending if put.digest == record.digest and put.origin == node.name]
             if node.disk.inline(record.digest) and any(map(self._is_unreplicable, puts)):
                 stores[node.store] = None
         return list(stores)
