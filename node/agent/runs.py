@@ -217,7 +217,8 @@ def _require_granted(run: str, outcome: Granted | LiveElsewhere | Overtaken | No
         message = f"{what} is live on {outcome.node}; stop it there first, or use another --name"
         raise ApiError(message, code=Code.CONFLICT)
     if isinstance(outcome, Overtaken):
-        raise ApiError(f"the run {name} has just started elsewhere; stop it, or use another --name", code=Code.CONFLICT)
+        message = f"this node has only now heard of another attempt of the run {name}; see `spore runs`, and try again"
+        raise ApiError(message, code=Code.CONFLICT)
     if isinstance(outcome, NoMajority):
         message = f"cannot tell whether {name} is live elsewhere, because too few nodes answer; see `spore peers`"
         raise ApiError(message, code=Code.PEER_UNREACHABLE)

@@ -51,11 +51,13 @@ class Quorum:
         missing = len(self.absent) + silent
         return not missing or missing < self.present - silent
 
-    def have_all_answered(self, answered: Collection[NodeId]) -> bool:
-        """Whether no persistent node is worth waiting for. One that seems absent may only not be dialled yet."""
+    def expects_more_answers(self, answered: Collection[NodeId]) -> bool:
+        """Whether a persistent node may still answer. One that seems absent may only not be dialled yet."""
         if self.members.ctx.scope is not None:
-            return True  # a guest asks only the members that serve it
-        return len(self.others) > DIALLED_MAX or self.others.issubset(answered)
+            return False  # a guest asks only the members that serve it
+        if len(self.others) > DIALLED_MAX:
+            return False  # an attempt does not dial that many
+        return not self.others.issubset(answered)
 
     def to_dial(self) -> tuple[NodeId, ...]:
         """Return the live nodes that an attempt connects to before it starts a term."""

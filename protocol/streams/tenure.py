@@ -46,7 +46,7 @@ class LiveElsewhere:
 
 @dataclass(frozen=True, slots=True)
 class Overtaken:
-    """Another attempt began at the same time, and has the lease."""
+    """Another attempt has the lease. It began at the same time, or this node has only now heard of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
     yield CatchUp(Quorum.of(view).to_dial())
     while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms())):
         quorum, answered = Quorum.of(view), view.level_with(since_ms)
-        waits_for_all = timer.elapsed_ms() < all_deadline_ms and not quorum.have_all_answered(answered)
+        waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
         if quorum.may_start_term(answered) and not waits_for_all:
             return True
         if timer.elapsed_ms() >= deadline_ms:
