@@ -558,10 +558,12 @@ class Acceptance:
 
     def on_retractions(self, holdings: Iterable[Holding]) -> None:
         """Stop offering a version whose file the user removed or changed, once its last remote copy is gone too."""
-        for digest in (holding.digest for holding in holdings if holding.node != self.ctx.node):
-            if any(map(_depends_on_users_file, self.backlog.of(digest))) and not (
-                self.backlog.has_bytes(digest) or self.backlog.copies_of(digest)
-            ):
+        retracted = [holding.digest for holding in holdings if holding.node != self.ctx.node]
+        for digest in retracted:
+            if not any(map(_depends_on_users_file, self.backlog.of(digest))):
+                continue
+            has_source = self.backlog.has_bytes(digest) or self.backlog.copies_of(digest)
+            if not has_source:
                 self._report_loss(digest, "its file was removed or changed, and its only other copy is gone")
 
     def _report_replaced(self, replaced: Place | None) -> None:
