@@ -1,11 +1,14 @@
-"""The agent's periodic tasks: counting replica bytes, checking the disk, and renewing the certificate."""
+"""The agent's periodic tasks: removing links, counting replica bytes, checking the disk, renewing the certificate."""
 
 import asyncio
+import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from node.agent import periodic
+from protocol.names import held_path
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from tests.support.net import run
 
@@ -15,6 +18,20 @@ A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
 
 class Ended(Exception):
     """Raised to end a periodic task."""
+
+
+def test_only_the_old_links_that_the_core_releases_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    old_ns = time.time_ns() - 2 * periodic.PUT_NS_MAX
+    released, needed, pending = (held_path(digest, "b", old_ns) for digest in (A, B, C))
+    recent = held_path(A, "b", time.time_ns())
+    context = Mock(in_thread=asyncio.to_thread)
+    context.blobstore.held.side_effect = [(released, needed, pending, recent), Ended]
+    context.pending.protects.side_effect = lambda digest: digest == C
+    context.core.deletions.needs_no_link.side_effect = lambda digest, records: digest != B
+    monkeypatch.setattr(periodic, "STALE_LINK_SECONDS", 0)
+    with pytest.raises(Ended):
+        asyncio.run(periodic.remove_stale_links(context))
+    context.blobstore.unlink_held.assert_called_once_with(released)
 
 
 def test_a_replica_that_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:

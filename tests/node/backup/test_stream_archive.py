@@ -119,6 +119,29 @@ def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(cat
     assert finished is any(key.endswith(REMOVED) for key in target.contents) is (not catching_up)
 
 
+def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
+    stored(target := Memory(), OLD, NEW)
+    before = set(target.contents)
+    context = Mock()
+    view = context.core.streams
+    view.ctx.catalog.below.return_value = []
+    view.ctx.current.return_value = None
+    view.trash.hides.return_value = False
+    view.epochs.return_value = epochs(NEW, retirement=BY_WRITER)
+
+    def is_retiring(stream):
+        has_failed = view.is_retiring.call_count > 2
+        if has_failed:
+            view.epochs.return_value = epochs(OLD, NEW)
+        return not has_failed
+
+    view.is_retiring.side_effect = is_retiring
+    copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
+    copier.archive.survey()
+    asyncio.run(copier.prune())
+    assert set(target.contents) == before
+
+
 def test_a_part_without_a_snapshot_is_deleted_once_it_is_old_unless_a_document_is_unreadable() -> None:
     archive = stored(target := Memory(), NEW)
     target.contents[FOLDER + part_key(record(9).digest)] = b"9"
