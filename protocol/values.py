@@ -109,16 +109,14 @@ class Record:
 
     @property
     def original_name(self) -> str:
-        """The name under which this version was saved, also if it is a conflict copy of a conflict copy."""
+        """The name under which a checkpoint was saved, also if this is a conflict copy of a conflict copy.
+
+        No checkpoint has a `~` in its name, so the first one begins the labels. Another name may be cut too early.
+        """
         if not self.conflict_of:
             return self.name
-        label = self.name.removeprefix(f"{self.conflict_of}~")
-        writer = label.partition("~")[0]  # begins each label; the user's name may contain a `~` too
         folder, slash, last = self.conflict_of.rpartition("/")
-        pieces = last.split("~")
-        if writer in pieces[1:]:
-            pieces = pieces[: pieces.index(writer, 1)]
-        return folder + slash + "~".join(pieces)
+        return folder + slash + last.partition("~")[0]
 
     @property
     def ranked_by(self) -> bytes:

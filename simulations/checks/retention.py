@@ -9,6 +9,7 @@ the same store, another store recorded that content, or a user deleted that vers
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -149,21 +150,17 @@ def has_expired(history: History, record: Record) -> bool:
         or age_ms(record.hlc, EPOCH_MS + history.schedule.now_ms) <= kind.expire_after_seconds * 1000
     ):
         return False
-    name = _saved_as(history, record)
+    name = _without_labels(record)
     later = (r for each in _series_names(history, name) for r in history.by_name[each].values())
     copied = (r for r in later if history.copies(r) or len(history.stores) == 1)
     return series_of(name) is None or any(_follows(history, r, replace(record, name=name)) for r in copied)
 
 
-def _saved_as(history: History, record: Record) -> str:
-    """Return the name that the user chose, by following conflict copies back to the version that they keep."""
-    while record.conflict_of:
-        sources = history.by_name.get(record.conflict_of, {}).values()
-        source = next((each for each in sources if each.order == record.order), None)
-        if source is None:
-            return record.conflict_of
-        record = source
-    return record.name
+def _without_labels(record: Record) -> str:
+    """Return a checkpoint's name without the labels of its conflict copies, each of which begins with `~`."""
+    if not record.conflict_of:
+        return record.name
+    return re.sub(r"~[^/]*$", "", record.conflict_of)
 
 
 def _series_names(history: History, name: str) -> list[str]:

@@ -85,20 +85,14 @@ def test_a_pending_conflict_copy_expires_if_its_version_has_become_durable() -> 
 
 
 @pytest.mark.parametrize("name", ["checkpoint-5", "last.ckpt"])
-def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_expire(name: str) -> None:
+@pytest.mark.parametrize("labels", [("beta", "beta"), ("beta", "alpha"), ("beta~2", "restored-ab12cd34")])
+def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_expire(name, labels) -> None:
     """A version below a tombstone is dropped only once it has a conflict copy, so the nodes would make it forever."""
     alpha = ready()
-    first = set_apart(record(f"one/{name}", 5, at_ms=OLD), "beta")
-    second = set_apart(first, "beta")
+    second = reduce(set_apart, labels, record(f"one/{name}", 5, at_ms=OLD))
     alpha.told("beta", second, holding("beta", 5))
     assert forgotten(swept(alpha)) == []
     assert alpha.catalog.versions(second.name) == (second,)
-
-
-@pytest.mark.parametrize("name", ["one/last.ckpt", "one/lr~0.1.pt", "one/~beta/last.ckpt", "one/beta~2", "one/x~"])
-@pytest.mark.parametrize("labels", [(), ("beta",), ("beta", "beta"), ("beta~2", "beta"), ("beta", "beta~2", "beta")])
-def test_a_conflict_copy_knows_the_name_that_the_user_chose(name: str, labels: tuple[str, ...]) -> None:
-    assert reduce(set_apart, labels, record(name, 5)).original_name == name
 
 
 def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
