@@ -131,9 +131,9 @@ class Verdict:
         core = node.core
         futile = self._futile_digests() | self._unfitting_digests(node)
         futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
-        stuck = self._stuck_repairs(node)
-        stuck += [each.record for each in core.backlog.open.values() if self._is_kept_for_slow_clock(each.record)]
-        futile |= {record.digest for record in stuck}
+        kept = [each.record for each in core.backlog.open.values() if self._is_kept_for_slow_clock(each.record)]
+        futile |= {record.digest for record in kept}
+        stuck = self._stuck_repairs(node) + kept
         incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
         pending = [each.record for each in core.backlog.open.values() if each.record not in stuck]
