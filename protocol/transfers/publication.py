@@ -23,6 +23,7 @@ from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, 
 
 PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
+COPY_AGAIN_MS = 60_000  # after a borrowed part could not be copied; longer than a sender waits between offers
 REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
 
 
@@ -44,6 +45,7 @@ class Publications:
         self._unrecorded: list[Published] = []  # published while commits fail; offers are refused meanwhile
         self._followed: dict[RecordKey, tuple[int, str]] = {}  # the waiting request and path of each `Follow`
         self._repairs: dict[RecordKey, None] = {}  # own files that the disk damaged and that are fetched again
+        self._copy_again_ms: dict[Digest, int] = {}  # for each borrowed part whose copy has just failed
         self._op = 0
         self._settled: list[Record] = []
         self._own_published: Callable[[Record], None] = lambda record: None
@@ -115,6 +117,8 @@ class Publications:
         Returns whether that is under way. The sender of an inherited part may not have its content.
         """
         if not (self.policy.is_borrowed_part(record) and self.policy.members.own.accepting):
+            return False
+        if self.ctx.now_ms < self._copy_again_ms.get(record.digest, 0):
             return False
         if not self.is_due(record):
             self.publish_later(record)
@@ -244,7 +248,17 @@ class Publications:
             incoming.failed += [(record.digest, why) for record, why in event.failed]
         for record, why in event.failed:
             self.ctx.report("warning", "not_published", f"could not move {record.name} to its final path: {why}")
+        self._postpone_copies([record for record, _ in event.failed if self.policy.is_borrowed_part(record)])
         self._record(event, incoming)
+
+    def _postpone_copies(self, failed: list[Record]) -> None:
+        """Treat offers of these parts like any other for a while, because the root peer's file may be damaged."""
+        if not failed:
+            return
+        now_ms = self.ctx.now_ms
+        self._copy_again_ms = {digest: due_ms for digest, due_ms in self._copy_again_ms.items() if now_ms < due_ms}
+        for record in failed:
+            self._copy_again_ms[record.digest] = now_ms + COPY_AGAIN_MS
 
     def _record_found(self, found: tuple[tuple[Record, Place], ...]) -> None:
         """Commit verified copies that the manifest did not list. Skip those whose path or record changed meanwhile."""

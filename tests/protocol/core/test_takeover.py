@@ -10,6 +10,7 @@ from protocol import messages as m
 from protocol.composites import Numbers, Position, Retirement, part_name, retirement_name
 from protocol.fleet import Host, Kind
 from protocol.maintenance.takeover import MISSING_MS, PUBLISHED_MS, UNRECORDED_MS
+from protocol.transfers.publication import COPY_AGAIN_MS
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, record, sent, store_of
 
 OURS = store_of("shared")
@@ -192,6 +193,28 @@ def test_a_part_that_was_taken_over_is_acknowledged_only_with_a_file_of_our_own(
     alpha.done(e.Published(publish.op, ((PART, file_of(5, ".alpha")),)))
     assert [take.refused for _, take in sent(alpha.offer("gamma", PART, transfer=8), m.Take)] == [(m.HAVE,)]
     assert len(sent(alpha.hears("gamma", query), m.IndirectQuery)) == 1
+
+
+def test_a_part_that_was_taken_over_and_cannot_be_copied_is_uploaded():
+    alpha = after_death(PART)
+    listed(alpha, file_of(5))
+    (publish,) = only(alpha.offer("gamma", PART), f.Publish)
+    alpha.done(e.Published(publish.op, (), ((PART, "the file is damaged"),)))
+    out = alpha.offer("gamma", PART, transfer=8)
+    assert only(out, f.Publish) == []
+    assert [item.record for reserve in only(out, f.Reserve) for item in reserve.parcels] == [PART]
+
+
+def test_a_part_that_was_taken_over_is_copied_again_after_a_failure():
+    """The sender may lack the content, and the cause may have passed."""
+    alpha = after_death(PART)
+    listed(alpha, file_of(5))
+    query = m.IndirectQuery("delta", "alpha", (PART.key,), answer=False)
+    (publish,) = only(alpha.hears("gamma", query), f.Publish)
+    alpha.done(e.Published(publish.op, (), ((PART, "no space"),)))
+    assert only(alpha.hears("gamma", query), f.Publish) == []
+    alpha.now_ms += COPY_AGAIN_MS
+    assert len(only(alpha.hears("gamma", query), f.Publish)) == 1
 
 
 def test_a_node_fetches_a_root_peers_part_if_its_sender_cannot_upload_it():
