@@ -33,8 +33,17 @@ def controlled_stream(name: str) -> str | None:
 
 def stream_described_by(record: Record) -> str | None:
     """Return the stream of a retirement, a deletion, a hold or a run's lease, or None for any other record."""
-    retired = retired_epoch(record.name)
-    return retired[0] if retired else deleted_stream(record.name) or controlled_stream(record.name)
+    return _described_stream(record.name)
+
+
+def _described_stream(name: str) -> str | None:
+    retired = retired_epoch(name)
+    return retired[0] if retired else deleted_stream(name) or controlled_stream(name)
+
+
+def is_committing(view: StreamView, stream: str) -> bool:
+    """Whether a record that describes a stream is not on disk yet. Its commit may fail, so pruning must wait."""
+    return any(_described_stream(name) == stream for name in view.ctx.names_being_committed())
 
 
 def is_control_of(stream: str, record: Record) -> bool:
@@ -42,10 +51,11 @@ def is_control_of(stream: str, record: Record) -> bool:
 
 
 def known_controls(view: StreamView, stream: str) -> list[Record]:
-    """Return the current control records of a stream in this node's manifest."""
+    """Return a stream's current control records that are on this node's disk. A commit in flight may yet fail."""
     names = [record.name for record in view.ctx.catalog.below(f"{HELD}/{stream}", HOLDS_MAX)]
     names.append(LEASES + short_name(stream))
-    current = filter(None, map(view.ctx.current, dict.fromkeys(names)))
+    versions = map(view.ctx.catalog.versions, dict.fromkeys(names))
+    current = [newest_first[0] for newest_first in versions if newest_first]
     return [record for record in current if is_control_of(stream, record)]
 
 

@@ -158,11 +158,6 @@ class StreamView:
                 epochs[hold.position.epoch].holds.append(hold)
         return epochs
 
-    def is_retiring(self, stream: str) -> bool:
-        """Whether a retirement of a stream is not on disk yet. Its commit may fail, so no deletion may rely on it."""
-        retired = map(retired_epoch, self.ctx.names_being_committed())
-        return any(found is not None and found[0] == stream for found in retired)
-
     def at(self, stream: str, position: Position) -> Record | None:
         """Return the part or index at a position, unless it is unknown or retired."""
         record = self._known_at(stream, position)

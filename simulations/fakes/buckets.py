@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage, Fleet
 from protocol.names import called, is_composite
-from protocol.streams import backup_retention
+from protocol.streams import backup_controls, backup_retention
 from protocol.streams.backup_retention import Backup, Document, PartObject
 from protocol.values import Record, RecordKey
 from simulations.engine.rng import between
@@ -85,7 +85,7 @@ class Uploader:
 
     def _prune(self, stream: str) -> None:
         """Delete the documents and parts of a stream that the backup's rules no longer keep."""
-        if self.node.core.streams.is_retiring(stream):
+        if backup_controls.is_committing(self.node.core.streams, stream):
             self.node.later(COMMIT_POLL_MS, self._prune, stream)
             return
         oracle, epochs = self.node.env.oracle, self.node.core.streams.epochs(stream)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 UPLOADS_AT_ONCE = 4
-COMMIT_POLL_SECONDS = 0.02  # while pruning waits for a retirement to reach the disk
+COMMIT_POLL_SECONDS = 0.02  # while pruning waits for a retirement or a hold to reach the disk
 SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
 PREDECESSORS_MAX = 16  # checkpoints that are deleted when a later one has arrived; each costs a listing
 
@@ -122,7 +122,7 @@ class StreamCopier:
 
         Returns False if that mark must wait, because this node may still lack newer records of the stream.
         """
-        while self._view.is_retiring(self.stream):  # noqa: ASYNC110 - the core has no event for this
+        while backup_controls.is_committing(self._view, self.stream):  # noqa: ASYNC110 - the core has no event for this
             await asyncio.sleep(COMMIT_POLL_SECONDS)
         epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
         known = backup_controls.known_controls(self._view, self.stream)

@@ -22,7 +22,7 @@ from node.objectstore.values import BucketError, Info, InMemory, Source
 from node.workflows.adopt.streams import StreamAdoption
 from node.workflows.adopt.submit import Delivery
 from protocol.chunks import digest_of
-from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of
+from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.streams.backup_retention import surplus_documents, surplus_parts
 from protocol.streams.view import Epoch
 from protocol.values import Record
@@ -109,9 +109,9 @@ def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(cat
     stored(target := Memory(), NEW)
     context = Mock()
     context.core.streams.ctx.catalog.below.return_value = []
-    context.core.streams.ctx.current.return_value = None
+    context.core.streams.ctx.catalog.versions.return_value = ()
     context.core.streams.epochs.return_value = epochs(retirement=Retirement(5, through=4))
-    context.core.streams.is_retiring.return_value = False
+    context.core.streams.ctx.names_being_committed.return_value = ()
     context.core.anti_entropy.is_catching_up.return_value = catching_up
     copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
     copier.archive.survey()
@@ -125,17 +125,16 @@ def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
     context = Mock()
     view = context.core.streams
     view.ctx.catalog.below.return_value = []
-    view.ctx.current.return_value = None
+    view.ctx.catalog.versions.return_value = ()
     view.trash.hides.return_value = False
     view.epochs.return_value = epochs(NEW, retirement=BY_WRITER)
 
-    def is_retiring(stream):
-        has_failed = view.is_retiring.call_count > 2
-        if has_failed:
-            view.epochs.return_value = epochs(OLD, NEW)
-        return not has_failed
+    def commit_that_fails():
+        yield [retirement_name(STREAM, EPOCH)]
+        view.epochs.return_value = epochs(OLD, NEW)
+        yield []
 
-    view.is_retiring.side_effect = is_retiring
+    view.ctx.names_being_committed.side_effect = commit_that_fails()
     copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
     copier.archive.survey()
     asyncio.run(copier.prune())

@@ -25,7 +25,8 @@ def node(target: Memory) -> tuple[BucketStreams, Mock]:
     core = uploads.context.core
     core.streams.ctx.catalog.below.return_value = []
     core.streams.trash.hides.return_value = False
-    core.streams.is_retiring.return_value = False
+    core.streams.ctx.catalog.versions.return_value = ()
+    core.streams.ctx.names_being_committed.return_value = ()
     core.backlog.open, core.backlog.pool_of.return_value = {}, None
     core.anti_entropy.is_catching_up.return_value = False
     core.streams.retirements.covers.return_value, core.streams.ctx.current.return_value = False, None

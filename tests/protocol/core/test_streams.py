@@ -24,8 +24,11 @@ from protocol.composites import (
 )
 from protocol.fleet import ExternalStorage, Host, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
+from protocol.holds import hold_of
 from protocol.replication.retirements import KEPT_MS
+from protocol.streams import holding as hold_events
 from protocol.streams import pruning
+from protocol.streams.backup_controls import is_committing, known_controls
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from tests.support.cores import (
     NAMES,
@@ -281,9 +284,23 @@ def test_a_backup_may_not_be_pruned_while_a_retirement_is_being_committed(end):
     alpha, _ = unsent_snapshots(3)
     (event,) = alpha.writer.prune(newest(1))
     alpha.bench.handle(event)
-    assert (alpha.view.is_retiring(STREAM), alpha.view.is_retiring(f"{STREAM}2")) == (True, False)
+    assert (is_committing(alpha.view, STREAM), is_committing(alpha.view, f"{STREAM}2")) == (True, False)
     end(alpha.bench)
-    assert not alpha.view.is_retiring(STREAM)
+    assert not is_committing(alpha.view, STREAM)
+
+
+@pytest.mark.parametrize("end", [Bench.settle, Bench.fail])
+def test_a_backup_learns_of_the_release_of_a_hold_only_once_that_is_committed(end):
+    alpha, indexes = unsent_snapshots(3)
+    hold = hold_events.user_hold(indexes[1], "best")
+    alpha.bench.done(hold_events.declared(hold))
+    (held,) = known_controls(alpha.view, STREAM)
+    alpha.bench.handle(hold_events.released(hold))
+    assert is_committing(alpha.view, STREAM)
+    assert known_controls(alpha.view, STREAM) == [held]
+    end(alpha.bench)
+    assert not is_committing(alpha.view, STREAM)
+    assert [hold_of(record).released for record in known_controls(alpha.view, STREAM)] == [end is Bench.settle]
 
 
 def test_a_spare_file_stays_if_a_commit_in_flight_lists_it_again():
