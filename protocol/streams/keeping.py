@@ -109,15 +109,15 @@ def choose(
     ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
     durable = _with_longest_second([each for each in ranked if each.durable])
     taken = {*kept_anyway, *(each.point.content for each in durable)}
-    rest = [(each.point, _kept(each)) for each in durable[PROTECTED_FIRST:]]
+    rest = [(each.point, kept_by_protection(each)) for each in durable[PROTECTED_FIRST:]]
     for point, kept in _by_age(points, now_ms, is_durable):
         if point.content not in taken:
             taken.add(point.content)
             rest.append((point, kept))
     rest.sort(key=lambda each: each[0].progress, reverse=True)
-    chosen = [*map(_kept, durable[:PROTECTED_FIRST]), *(kept for _, kept in rest)]
+    chosen = [*map(kept_by_protection, durable[:PROTECTED_FIRST]), *(kept for _, kept in rest)]
     uploading = [each for each in ranked[:EXTRA_MAX] if not each.durable]
-    return [*chosen[:EXTRA_MAX], *map(_kept, uploading)]
+    return [*chosen[:EXTRA_MAX], *map(kept_by_protection, uploading)]
 
 
 def changes(protected: Iterable[Protected], kept: Iterable[Kept]) -> list[Declare]:
@@ -153,7 +153,7 @@ def _with_longest_second(ranked: list[Protected]) -> list[Protected]:
     return [ranked[0], longest, *(each for each in ranked[1:] if each is not longest)]
 
 
-def _kept(protected: Protected) -> Kept:
+def kept_by_protection(protected: Protected) -> Kept:
     return Kept(protected.point.index, Rule.PROTECTED, protected.hold.until_ms, protected.hold)
 
 

@@ -12,9 +12,10 @@ from protocol.holds import Cause, Hold
 from protocol.names import called
 from protocol.streams import deleting, holding, order, pruning
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
+from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
 from protocol.streams.leases import LEASES, Lease, Result
 from protocol.streams.marks import DIRECTORY_MARK
+from protocol.streams.reasons import reasons_for
 from protocol.streams.trash import KEPT_MS
 from protocol.streams.watch_retention import KEEP_LAST, WatchPolicy
 from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
@@ -296,6 +297,8 @@ def test_a_member_releases_no_protection_in_favor_of_a_guests_steps() -> None:
         newest = run.save(step, keep_last=1)
         run.post([holding.declared(holding.protection(newest, Cause.SHRANK, run.alpha.now_ms))])
     assert WatchPolicy(run.view, STREAM, order.history_of(run.view, newest), 1).decisions() == []
+    reasons = reasons_for(run.view, STREAM)
+    assert [reasons[index.key][0].rule for index in order.snapshots_of(run.view, STREAM)[1:]] == [Rule.PROTECTED] * 4
 
 
 def test_a_node_without_an_epochs_records_accepts_the_index_that_voids_its_retirement() -> None:
