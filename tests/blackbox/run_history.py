@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tests.blackbox.oracle import KEEP, Rule, Violation
 
 EXTRA_MAX = 4  # the saves that a run may keep besides the last ones
-HANDED_OVER_MAX = 1  # more, if a guest has continued the run: the last save of the members
+GUEST_EXTRA_MAX = 9  # instead, once a guest has continued the run; see "The history of a run" in docs/guides/guests.md
 SAFE_CODES = (0, 75)
 
 Files = Mapping[str, str]  # path -> fingerprint
@@ -30,7 +30,7 @@ class RunHistory:
         self.name = name
         self.best = 0  # the highest step that was reported as durable
         self._steps: dict[str, int] = {}  # of each whole save, by the fingerprint of its weights
-        self._saves_max = KEEP + EXTRA_MAX
+        self.has_had_guest = False
         self._result: Files | None = None
 
     def saved(self, fingerprint: str, step: int) -> None:
@@ -41,8 +41,7 @@ class RunHistory:
 
     def began(self, on_guest: bool = False) -> None:
         """Record that a new attempt may replace the result of the previous one."""
-        if on_guest:
-            self._saves_max = KEEP + EXTRA_MAX + HANDED_OVER_MAX
+        self.has_had_guest |= on_guest
         self._result = None
 
     def ended(self, code: int, files: Files) -> None:
@@ -71,6 +70,6 @@ class RunHistory:
         saves = {snapshot.checkpoint for snapshot in snapshots if snapshot.checkpoint}
         if torn := sorted(saves - self._steps.keys()):
             found.append(Violation(Rule.WRONG, f"the checkpoints {torn} of {self.name} are no whole saves"))
-        if len(saves) > self._saves_max:
+        if len(saves) > KEEP + (GUEST_EXTRA_MAX if self.has_had_guest else EXTRA_MAX):
             found.append(Violation(Rule.UNBOUNDED, f"{self.name} keeps {len(saves)} saves"))
         return found

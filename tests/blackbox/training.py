@@ -29,6 +29,7 @@ SETTINGS = {
 }
 RUNS = "run-*"  # the guest's scope
 CUT_OFF = "d"  # the slot of the machine that returns late; nothing else runs there meanwhile
+GUEST_PRUNING_SECONDS = 20.0  # the snapshots that members keep against a guest stay until the next attempt prunes them
 CLOCK_SECONDS = (-240, 240, 3600)  # spore corrects up to five minutes
 
 
@@ -118,9 +119,11 @@ def _play(run: Run, story: Story) -> list[str]:
 def _converges(run: Run, cluster: Cluster) -> bool:
     """Judge a run once its history is pruned. Gossip needs time, so a difference counts only if it persists."""
     deadline, witness = time.monotonic() + PATIENCE_SECONDS, cluster.machines[ISSUER]
+    pruning_deadline = time.monotonic() + (GUEST_PRUNING_SECONDS if run.history.has_had_guest else PATIENCE_SECONDS)
     while True:
         is_late = time.monotonic() > deadline
-        is_pruned = all(row["rule"] not in ("surplus", "replicating") for row in run.listed(witness))
+        unsettled = ("surplus", "replicating") if time.monotonic() < pruning_deadline else ("replicating",)
+        is_pruned = all(row["rule"] not in unsettled for row in run.listed(witness))
         if is_pruned or is_late:
             differences = run.judge(witness)
             for difference in differences:
