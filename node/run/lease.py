@@ -15,6 +15,7 @@ from node.ipc.errors import CommandError
 from node.run.supervisor import StopRequest
 
 ANSWER_SECONDS = 60.0  # an agent that is silent this long is hung
+BEGIN_SECONDS = 180.0  # a guest with a large scope may need a minute for each of its two waits for a majority
 RETRY_SECONDS = 0.5  # between attempts to reach an agent that has stopped
 REVIVE_SECONDS = 5.0  # an agent that is gone this long is not being restarted by anybody else
 TAKEN_SECONDS = 30.0  # for the command to exit once another writer has the run
@@ -49,7 +50,7 @@ class Lease:
     def acquire(self, force: bool = False) -> None:
         """Take the lease. Raises CommandError if the run has a live writer."""
         forced = {"force": True} if force else {}  # an agent of an older release refuses the argument
-        with Client(self._directory, ANSWER_SECONDS) as client:
+        with Client(self._directory, BEGIN_SECONDS) as client:
             self._apply_response(client.ask("run_begin", run=self.run, token=self.token, **forced))
 
     def start_renewing(self, stopping: Callable[[], bool]) -> None:

@@ -27,6 +27,8 @@ SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled
 FOLLOWED_MAX = 2  # one may die unnoticed for a while
 RELIST_MS_MIN = 600_000  # a new listing repairs what a failed commit or a member's bulk catch-up left out
 RELIST_SHARE = 100  # listing takes at most a hundredth of the time
+LISTINGS_AWAITED = 3  # the one in progress, which began too early, a new one, and a margin
+CATCH_UP_DELAY_MS_MAX = 45_000  # `spore run` takes an agent for hung after a minute without an answer
 _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
 
 
@@ -38,6 +40,7 @@ class GuestLink(AntiEntropy):
         self._followed: dict[NodeId, int] = {}  # when each is listed again
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
         self._listed: dict[NodeId, int] = {}  # the same for each member's last complete listing
+        self._listing_took_ms: dict[NodeId, int] = {}  # the duration of that listing
         self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # the user's holds from this guest that each member has
         self._heartbeat_ms = 0
 
@@ -54,6 +57,11 @@ class GuestLink(AntiEntropy):
     def catch_up(self) -> None:
         for peer in sorted(self.members.sessions):
             self._list(peer)
+
+    def catch_up_delay_ms(self) -> int:
+        """A guest lists its whole scope each time, with one round trip and one commit per page."""
+        slowest_ms = max((self._listing_took_ms.get(peer, 0) for peer in self.members.sessions), default=0)
+        return min(LISTINGS_AWAITED * slowest_ms, CATCH_UP_DELAY_MS_MAX)
 
     def level_with(self, since_ms: int) -> set[NodeId]:
         return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
@@ -131,8 +139,9 @@ class GuestLink(AntiEntropy):
                 self.ctx.send(peer, m.ScopeWanted(first=False))
                 return
             self._listed[peer] = self._listing.pop(peer)
+            self._listing_took_ms[peer] = self.ctx.now_ms - asked_ms
             if self._followed.get(peer):
-                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * (self.ctx.now_ms - asked_ms))
+                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * self._listing_took_ms[peer])
                 self._followed[peer] = self.ctx.now_ms + pause_ms
 
         self.ctx.commit(Batch(), committed, lambda error: self.ctx.emit(f.Hangup(peer, "this guest's disk failed")))

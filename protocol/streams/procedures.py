@@ -57,6 +57,6 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
         has_all = answered.issuperset(view.members.sessions) or waited_ms > stragglers_ms
         if has_all and Quorum.of(view).has_caught_up(answered):
             return True
-        if waited_ms > patience_ms:
+        if waited_ms > patience_ms + view.catch_up_delay_ms():
             return False
         yield timer.poll_ms

@@ -101,7 +101,7 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
         waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
         if quorum.may_start_term(answered) and not waits_for_all:
             return True
-        if timer.elapsed_ms() >= deadline_ms:
+        if timer.elapsed_ms() >= deadline_ms + view.catch_up_delay_ms():
             break
         yield CatchUp(Quorum.of(view).to_dial())
         yield timer.poll_ms
@@ -176,7 +176,8 @@ def _hear_of_successor(view: StreamView, timer: Timer, waits_ms: Sequence[int]) 
         expects_answer = view.ctx.scope is not None or quorum.others > quorum.absent
         if view.level_with(since_ms) or not expects_answer:
             return True
-        if quorum.is_outnumbered():
+        has_waited_longest = timer.now_ms() - since_ms > max(waits_ms)  # a guest's waits grow with its scope
+        if quorum.is_outnumbered() or has_waited_longest:
             break
     return False
 

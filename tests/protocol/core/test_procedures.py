@@ -1,22 +1,28 @@
 """What an attempt and a hold wait for before they report success. The test plays the peers."""
 
 from dataclasses import dataclass
+from random import Random
 
 import pytest
 
+from node.run.agent_link import ANSWER_SECONDS
+from node.run.flush import STEP_SECONDS
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
+from protocol.core import NodeCore
 from protocol.errors import Code
 from protocol.events import Declare
 from protocol.gossip.members import DIALLING_MS_MAX
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams import confirmation, holding, leases, tenure
 from protocol.streams.confirmation import HoldOutcome
+from protocol.streams.procedures import catch_up
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
+from tests.protocol.core.test_guests import SCOPE
 from tests.protocol.core.test_history import Run
-from tests.support.cores import Bench, record
+from tests.support.cores import NAMES, Bench, record, sent
 from tests.support.cores import holding as held_by
 
 
@@ -153,3 +159,58 @@ def test_a_first_term_waits_briefly_for_the_node_that_may_remember_the_run(knows
         assert outcome == tenure.Overtaken()
     else:
         assert outcome.term
+
+
+class SlowScope:
+    """A guest whose members need `listing_ms` to list its scope. It serves as the timer, too."""
+
+    poll_ms = 100
+
+    def __init__(self, listing_ms):
+        self.bench = bench = Bench("gpu1")
+        bench.core = NodeCore("gpu1", bench.store, bench.fleet, bench.catalog, Random(0), 1, scope=SCOPE)
+        bench.boot().connect(*NAMES)
+        self.view, self.listing_ms, self._due_ms = bench.core.streams, listing_ms, {}
+        self.answer()
+
+    def now_ms(self):
+        return self.bench.now_ms
+
+    def elapsed_ms(self):
+        self.answer()
+        return self.bench.now_ms
+
+    def post(self, event):
+        self.bench.done(event)
+        return self.view.ctx.current(event.name)
+
+    def answer(self):
+        for peer, _ in sent(self.bench.effects, m.ScopeWanted):
+            self._due_ms[peer] = self.bench.now_ms + self.listing_ms
+        self.bench.effects.clear()
+        for peer in [peer for peer, due_ms in self._due_ms.items() if due_ms <= self.bench.now_ms]:
+            del self._due_ms[peer]
+            self.bench.done(e.Received(peer, m.ScopePage(more=False)))
+
+    def execute(self, procedure):
+        return execute(self, procedure, self.answer)
+
+
+@pytest.mark.parametrize("listing_ms", [100, 4_000, 20_000])
+def test_a_guest_takes_over_and_concludes_a_run_although_it_lists_its_scope_slowly(listing_ms):
+    guest = SlowScope(listing_ms)
+    guest.bench.told("gamma", record(leases.LEASES + "run7", 0, "gamma", meta=leases.Lease("running", "old").meta()))
+    assert any(guest.execute(catch_up(guest.view, guest, 3_000)) for _ in range(20))  # as `spore run` asks
+    outcome = guest.execute(tenure.acquire(guest.view, guest, "run7", "own", True))
+    assert outcome == tenure.Granted(leases.current_lease(guest.view.ctx, "run7").stamp)
+    assert not guest.execute(tenure.conclude(guest.view, guest, "run7", "own", False))
+
+
+def test_a_guest_whose_members_fall_silent_is_not_safe():
+    guest = SlowScope(20_000)
+    assert any(guest.execute(catch_up(guest.view, guest, 3_000)) for _ in range(20))
+    guest.listing_ms = 10**9
+    guest.bench.now_ms += 1
+    began_ms = guest.bench.now_ms
+    assert guest.execute(tenure.conclude(guest.view, guest, "run7", "own", False)).code is Code.PEER_UNREACHABLE
+    assert guest.bench.now_ms - began_ms < ANSWER_SECONDS * 1000 - STEP_SECONDS * 1000
