@@ -98,3 +98,12 @@ def test_a_test_runs_again_only_after_a_failure_or_a_change_of_its_file(checkout
     assert run() == (0, "3 deselected")
     file.write_text(TESTS + "# edited\n")
     assert run() == (0, "3 passed")
+
+
+def test_a_failure_is_printed_although_the_run_is_killed_before_its_summary(checkout: Path) -> None:
+    (checkout / "test_it.py").write_text("import os\ndef test_bad(): assert 1 + 1 == 3\ndef test_kill(): os._exit(9)\n")
+    (checkout / "conftest.py").write_text(CONFTEST)
+    command = [sys.executable, "-m", "pytest", "-q", "--disable-plugin-autoload"]
+    done = subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=False)
+    assert done.returncode == 9
+    assert "assert (1 + 1) == 3" in done.stdout

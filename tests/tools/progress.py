@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import subprocess
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from hashlib import blake2b
@@ -122,7 +123,11 @@ class ResumedTests:
         items[:] = [item for item in items if item not in passed]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if self._is_worker or not report.passed:
+        if self._is_worker:
+            return
+        if report.failed:  # the summary comes hours later, or never if the run is stopped
+            print(f"\nFAILED {report.nodeid}\n{report.longreprtext}", file=sys.__stdout__, flush=True)
+        if not report.passed:
             return
         entry = self._entry(report.nodeid)
         if report.when == "call":
