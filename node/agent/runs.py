@@ -23,7 +23,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.streams import leases, order, tenure
 from protocol.streams.leases import LEASES, Result
-from protocol.streams.procedures import Procedure, T, catch_up
+from protocol.streams.procedures import Procedure, T, catch_up_or_list
 from protocol.streams.quorum import Quorum
 from protocol.streams.run_reports import ATTEMPT
 from protocol.streams.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
@@ -90,7 +90,8 @@ class RunLeases:
 
     async def caught_up(self, seconds: float) -> bool:
         """Wait until this node has all the records that enough peers had when this call began."""
-        self._has_caught_up = await self._execute(catch_up(self._view, self._timer, int(seconds * 1000)))
+        procedure = catch_up_or_list(self._view, self._timer, int(seconds * 1000))
+        self._has_caught_up = await self._execute(procedure)
         return self._has_caught_up
 
     def absent(self) -> list[NodeId]:

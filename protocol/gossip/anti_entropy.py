@@ -103,9 +103,9 @@ class AntiEntropy:
         for peer in self.members.sessions:
             self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
 
-    def catch_up_delay_ms(self) -> int:
-        """Return how much longer than a few round trips a `catch_up` may take. Only a guest needs more."""
-        return 0
+    def is_listing(self, since_ms: int) -> bool:
+        """Whether a peer that is not yet in `level_with` is still sending a listing. Only a guest receives those."""
+        return False
 
     def is_hurrying(self, now_ms: int) -> bool:
         """Whether a recent `catch_up` still causes extra comparisons."""

@@ -27,8 +27,7 @@ SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled
 FOLLOWED_MAX = 2  # one may die unnoticed for a while
 RELIST_MS_MIN = 600_000  # a new listing repairs what a failed commit or a member's bulk catch-up left out
 RELIST_SHARE = 100  # listing takes at most a hundredth of the time
-LISTINGS_AWAITED = 3  # the one in progress, which began too early, a new one, and a margin
-CATCH_UP_DELAY_MS_MAX = 45_000  # `spore run` takes an agent for hung after a minute without an answer
+PAGE_MS_MAX = 5_000  # for one round trip and one commit; after that, nobody waits for the listing
 _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
 
 
@@ -39,8 +38,8 @@ class GuestLink(AntiEntropy):
         self.scope = scope
         self._followed: dict[NodeId, int] = {}  # when each is listed again
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
+        self._page_asked_ms: dict[NodeId, int] = {}  # when each member was last asked for a page
         self._listed: dict[NodeId, int] = {}  # the same for each member's last complete listing
-        self._listing_took_ms: dict[NodeId, int] = {}  # the duration of that listing
         self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # the user's holds from this guest that each member has
         self._heartbeat_ms = 0
 
@@ -58,10 +57,10 @@ class GuestLink(AntiEntropy):
         for peer in sorted(self.members.sessions):
             self._list(peer)
 
-    def catch_up_delay_ms(self) -> int:
-        """A guest lists its whole scope each time, with one round trip and one commit per page."""
-        slowest_ms = max((self._listing_took_ms.get(peer, 0) for peer in self.members.sessions), default=0)
-        return min(LISTINGS_AWAITED * slowest_ms, CATCH_UP_DELAY_MS_MAX)
+    def is_listing(self, since_ms: int) -> bool:
+        answered = self.level_with(since_ms)
+        awaited = [peer for peer in self.members.sessions if peer not in answered]
+        return any(self.ctx.now_ms - self._page_asked_ms.get(peer, 0) < PAGE_MS_MAX for peer in awaited)
 
     def level_with(self, since_ms: int) -> set[NodeId]:
         return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
@@ -118,7 +117,11 @@ class GuestLink(AntiEntropy):
     def _list(self, peer: NodeId) -> None:
         if peer not in self._listing:
             self._listing[peer] = self.ctx.now_ms
-            self.ctx.send(peer, m.ScopeWanted(first=True, follow=peer in self._followed))
+            self._ask_for_page(peer, m.ScopeWanted(first=True, follow=peer in self._followed))
+
+    def _ask_for_page(self, peer: NodeId, request: m.ScopeWanted) -> None:
+        self._page_asked_ms[peer] = self.ctx.now_ms
+        self.ctx.send(peer, request)
 
     def _resend(self, peer: NodeId, walk: Walk, records: list[Record]) -> None:
         """Send our deletions and control records again, since no WAL entry repeats them until they have arrived."""
@@ -136,12 +139,11 @@ class GuestLink(AntiEntropy):
             if asked_ms is None or self._listing.get(peer) != asked_ms:
                 return
             if page.more:
-                self.ctx.send(peer, m.ScopeWanted(first=False))
+                self._ask_for_page(peer, m.ScopeWanted(first=False))
                 return
             self._listed[peer] = self._listing.pop(peer)
-            self._listing_took_ms[peer] = self.ctx.now_ms - asked_ms
             if self._followed.get(peer):
-                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * self._listing_took_ms[peer])
+                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * (self.ctx.now_ms - asked_ms))
                 self._followed[peer] = self.ctx.now_ms + pause_ms
 
         self.ctx.commit(Batch(), committed, lambda error: self.ctx.emit(f.Hangup(peer, "this guest's disk failed")))

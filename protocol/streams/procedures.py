@@ -9,16 +9,18 @@ A procedure is a generator, so the agent and the simulator execute the same step
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Protocol, TypeVar
 
 from protocol.events import CatchUp, Declare
 from protocol.streams.quorum import Quorum
 from protocol.streams.view import StreamView
-from protocol.values import Record
+from protocol.values import NodeId, Record
 
 PROBE_MS_MIN, PROBE_MS_MAX = 50, 1_000  # between requests for the peers' sketches
 STRAGGLERS_MS = 2_000  # for the remaining peers once enough have answered; a destroyed one never does
+LISTINGS_POLL_MS = 250  # each poll makes the members that have answered list the scope again
+LISTINGS_MS_MAX = 45_000  # `spore run` takes an agent for hung after a minute without an answer
 
 T = TypeVar("T")
 Procedure = Generator[Declare | CatchUp | int, Record | None, T]
@@ -57,6 +59,32 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
         has_all = answered.issuperset(view.members.sessions) or waited_ms > stragglers_ms
         if has_all and Quorum.of(view).has_caught_up(answered):
             return True
-        if waited_ms > patience_ms + view.catch_up_delay_ms():
+        if waited_ms > patience_ms:
             return False
         yield timer.poll_ms
+
+
+def catch_up_or_list(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
+    """Catch up, and on a guest go on waiting while the members' listings arrive."""
+    since_ms = timer.now_ms()
+    if (yield from catch_up(view, timer, patience_ms)):
+        return True
+    return (yield from await_listings(view, timer, since_ms, lambda answered: Quorum.of(view).has_caught_up(answered)))
+
+
+def await_listings(
+    view: StreamView, timer: Timer, since_ms: int, is_enough: Callable[[set[NodeId]], bool]
+) -> Procedure[bool]:
+    """Extend a guest's wait for the members' records, which has ended without enough answers. A member returns at once.
+
+    A guest catches up by listing its whole scope, page by page, which can take longer than any fixed wait.
+    """
+    if view.ctx.scope is None:
+        return False
+    deadline_ms = timer.elapsed_ms() + LISTINGS_MS_MAX
+    while timer.elapsed_ms() < deadline_ms and view.is_listing(since_ms):
+        if is_enough(view.level_with(since_ms)):
+            return True
+        yield CatchUp()  # a listing that began too early may just have ended
+        yield LISTINGS_POLL_MS
+    return is_enough(view.level_with(since_ms))

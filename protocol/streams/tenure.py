@@ -18,7 +18,7 @@ from protocol.names import RESERVED_KIND
 from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
 from protocol.streams import holding, leases, order
 from protocol.streams.leases import Lease
-from protocol.streams.procedures import Procedure, Timer, catch_up, declare
+from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_or_list, declare
 from protocol.streams.quorum import Quorum
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
@@ -101,11 +101,16 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
         waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
         if quorum.may_start_term(answered) and not waits_for_all:
             return True
-        if timer.elapsed_ms() >= deadline_ms + view.catch_up_delay_ms():
+        if timer.elapsed_ms() >= deadline_ms:
             break
         yield CatchUp(Quorum.of(view).to_dial())
         yield timer.poll_ms
-    return False
+    return (yield from await_listings(view, timer, since_ms, lambda answered: _is_majority(view, answered)))
+
+
+def _is_majority(view: StreamView, answered: set[NodeId]) -> bool:
+    quorum = Quorum.of(view)
+    return quorum.has_caught_up(answered) and quorum.may_start_term(answered)
 
 
 def take(view: StreamView, timer: Timer, run: str, token: str, has_caught_up: bool) -> Procedure[Granted | Overtaken]:
@@ -153,7 +158,10 @@ def _start_term(
 
 def conclude(view: StreamView, timer: Timer, run: str, token: str, forced: bool) -> Procedure[Reason]:
     """Return why another attempt may have replaced this one, whose durable snapshot is otherwise safe."""
+    since_ms = timer.now_ms()
     is_informed = yield from _hear_of_successor(view, timer, (CONCLUDE_MS,) if forced else CONCLUDE_WAITS_MS)
+    if not (is_informed or forced or Quorum.of(view).is_outnumbered()):
+        is_informed = yield from await_listings(view, timer, since_ms, bool)
     lease = leases.current_lease(view.ctx, run)
     if lease is not None and lease.token != token:
         return Reason(Code.CONFLICT, f"{lease.node} has taken over the run")
@@ -176,8 +184,7 @@ def _hear_of_successor(view: StreamView, timer: Timer, waits_ms: Sequence[int]) 
         expects_answer = view.ctx.scope is not None or quorum.others > quorum.absent
         if view.level_with(since_ms) or not expects_answer:
             return True
-        has_waited_longest = timer.now_ms() - since_ms > max(waits_ms)  # a guest's waits grow with its scope
-        if quorum.is_outnumbered() or has_waited_longest:
+        if quorum.is_outnumbered():
             break
     return False
 
@@ -189,7 +196,7 @@ def roll_back(
 
     `more` builds the events that concern the run's multi-host saves. Without an `index`, only those apply.
     """
-    if not (yield from catch_up(view, timer, ANSWER_ALIVE_MS)):
+    if not (yield from catch_up_or_list(view, timer, ANSWER_ALIVE_MS)):
         return NoMajority()
     outcome = yield from acquire(view, timer, run, token, True)
     if not isinstance(outcome, Granted):

@@ -89,9 +89,9 @@ class StreamView:
         """Return the connected peers of which this node has every row that they had at some time after `since_ms`."""
         return self._anti_entropy.level_with(since_ms)
 
-    def catch_up_delay_ms(self) -> int:
-        """Return the time to add to each wait for the peers' records. It grows with a guest's scope."""
-        return self._anti_entropy.catch_up_delay_ms()
+    def is_listing(self, since_ms: int) -> bool:
+        """Whether this is a guest, and a member that is not yet in `level_with` is still sending it pages."""
+        return self._anti_entropy.is_listing(since_ms)
 
     def peers_with(self, records: Sequence[Record], since_ms: int) -> set[NodeId]:
         """Return the peers that had committed these records in a comparison after `since_ms`."""

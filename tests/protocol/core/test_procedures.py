@@ -17,7 +17,7 @@ from protocol.gossip.members import DIALLING_MS_MAX
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams import confirmation, holding, leases, tenure
 from protocol.streams.confirmation import HoldOutcome
-from protocol.streams.procedures import catch_up
+from protocol.streams.procedures import catch_up_or_list
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
 from tests.protocol.core.test_guests import SCOPE
@@ -162,15 +162,18 @@ def test_a_first_term_waits_briefly_for_the_node_that_may_remember_the_run(knows
 
 
 class SlowScope:
-    """A guest whose members need `listing_ms` to list its scope. It serves as the timer, too."""
+    """A guest whose members each need some time to list its scope. It serves as the timer, too."""
 
     poll_ms = 100
+    page_ms = 500
 
     def __init__(self, listing_ms):
         self.bench = bench = Bench("gpu1")
         bench.core = NodeCore("gpu1", bench.store, bench.fleet, bench.catalog, Random(0), 1, scope=SCOPE)
         bench.boot().connect(*NAMES)
-        self.view, self.listing_ms, self._due_ms = bench.core.streams, listing_ms, {}
+        self.view = bench.core.streams
+        self.listing_ms = dict(zip(NAMES, listing_ms, strict=True))
+        self._ends_ms, self._page_due_ms = {}, {}
         self.answer()
 
     def now_ms(self):
@@ -185,32 +188,52 @@ class SlowScope:
         return self.view.ctx.current(event.name)
 
     def answer(self):
-        for peer, _ in sent(self.bench.effects, m.ScopeWanted):
-            self._due_ms[peer] = self.bench.now_ms + self.listing_ms
+        now_ms = self.bench.now_ms
+        for peer, request in sent(self.bench.effects, m.ScopeWanted):
+            if request.first:
+                self._ends_ms[peer] = now_ms + self.listing_ms[peer]
+            self._page_due_ms[peer] = now_ms + self.page_ms
         self.bench.effects.clear()
-        for peer in [peer for peer, due_ms in self._due_ms.items() if due_ms <= self.bench.now_ms]:
-            del self._due_ms[peer]
-            self.bench.done(e.Received(peer, m.ScopePage(more=False)))
+        for peer in [peer for peer, due_ms in self._page_due_ms.items() if due_ms <= now_ms]:
+            del self._page_due_ms[peer]
+            self.bench.done(e.Received(peer, m.ScopePage(more=now_ms < self._ends_ms[peer])))
 
     def execute(self, procedure):
         return execute(self, procedure, self.answer)
 
+    def conclude(self, forced=False):
+        """Return why the run is not safe, and how many seconds that answer took."""
+        self.bench.now_ms += 1
+        began_ms = self.bench.now_ms
+        why = self.execute(tenure.conclude(self.view, self, "run7", "own", forced))
+        return why, (self.bench.now_ms - began_ms) / 1000
 
-@pytest.mark.parametrize("listing_ms", [100, 4_000, 20_000])
+
+@pytest.mark.parametrize(
+    "listing_ms",
+    [[100] * 6, [4_000] * 6, range(17_000, 20_000, 500), [1_000, *[12_000] * 5]],
+    ids=["fast", "slow", "very slow", "one near"],
+)
 def test_a_guest_takes_over_and_concludes_a_run_although_it_lists_its_scope_slowly(listing_ms):
     guest = SlowScope(listing_ms)
     guest.bench.told("gamma", record(leases.LEASES + "run7", 0, "gamma", meta=leases.Lease("running", "old").meta()))
-    assert any(guest.execute(catch_up(guest.view, guest, 3_000)) for _ in range(20))  # as `spore run` asks
+    assert guest.execute(catch_up_or_list(guest.view, guest, 3_000))
     outcome = guest.execute(tenure.acquire(guest.view, guest, "run7", "own", True))
     assert outcome == tenure.Granted(leases.current_lease(guest.view.ctx, "run7").stamp)
-    assert not guest.execute(tenure.conclude(guest.view, guest, "run7", "own", False))
+    why, _ = guest.conclude()
+    assert not why
 
 
-def test_a_guest_whose_members_fall_silent_is_not_safe():
-    guest = SlowScope(20_000)
-    assert any(guest.execute(catch_up(guest.view, guest, 3_000)) for _ in range(20))
-    guest.listing_ms = 10**9
-    guest.bench.now_ms += 1
-    began_ms = guest.bench.now_ms
-    assert guest.execute(tenure.conclude(guest.view, guest, "run7", "own", False)).code is Code.PEER_UNREACHABLE
-    assert guest.bench.now_ms - began_ms < ANSWER_SECONDS * 1000 - STEP_SECONDS * 1000
+@pytest.mark.parametrize(("page_ms", "seconds_max"), [(10**9, 6), (500, ANSWER_SECONDS - STEP_SECONDS)])
+def test_a_guest_whose_listings_stall_or_never_end_is_not_safe(page_ms, seconds_max):
+    guest = SlowScope([10**9] * 6)
+    guest.page_ms = page_ms
+    why, seconds = guest.conclude()
+    assert why.code is Code.PEER_UNREACHABLE
+    assert seconds < seconds_max
+
+
+def test_a_forced_attempt_waits_for_no_listing():
+    why, seconds = SlowScope([8_000] * 6).conclude(forced=True)
+    assert not why
+    assert seconds < 1
