@@ -24,12 +24,12 @@ pytestmark = pytest.mark.processes
 RUN = "long"
 HOSTS = {name: {"provider": name} for name in ("keeper", "first", "second")}
 WRITERS = ("first", "second")
-SAVE_BYTES = 100_000
+SAVE_BYTES = 400_000
 # Each kept snapshot has the checkpoints that were in the directory. The last saves overlap, and the others may not.
 CHECKPOINTS_MAX = KEEP + trainer.FOLDERS_KEPT - 1 + EXTRA_MAX * trainer.FOLDERS_KEPT
-OVERHEAD_BYTES = 15_000  # per checkpoint, for tar headers, indexes and logs; one checkpoint too many still shows
-BYTES_MAX = CHECKPOINTS_MAX * (SAVE_BYTES + OVERHEAD_BYTES)
-ROWS_PER_ATTEMPT_MAX = 2  # its retirement, and a protection; they outlive its snapshots
+OVERHEAD_BYTES = 300_000  # for tar headers, indexes and logs; less than a save, so one checkpoint too many shows
+BYTES_MAX = CHECKPOINTS_MAX * SAVE_BYTES + OVERHEAD_BYTES
+ROWS_PER_ATTEMPT_MAX = 3  # the retirements of its snapshots and of its output, and a protection; they outlive it
 BEGINNINGS = ("resume", "resume", "from zero")
 ENDINGS = ("preempt", "lose power", "crash", "tear", "preempt")  # a stage ends with one that lets the agent prune
 ROWS_QUERY = "SELECT count(*), sum(name GLOB 'spore-index/*' OR name GLOB 'spore-part/*') FROM records"
