@@ -27,8 +27,29 @@ class Model(lightning.LightningModule):
         return torch.optim.Adam(self.parameters(), lr=0.001)
 
 
+class Batches:
+    """A resumable loader. Lightning restarts any other from its first batch after a save in the middle of an epoch."""
+
+    def __init__(self, data):
+        self.data, self.position = data, 0
+
+    def __len__(self):
+        return len(self.data)
+
+    def __iter__(self):
+        for batch in self.data[self.position :]:
+            self.position = (self.position + 1) % len(self.data)
+            yield batch
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
 lightning.seed_everything(0)
-model, batches = Model(), torch.utils.data.DataLoader(torch.randn(10, 4), batch_size=2)
+model, batches = Model(), Batches(torch.randn(5, 2, 4))
 newest = max(output.glob("**/*.ckpt"), key=lambda path: int(path.stem.rpartition("=")[2]), default=None)
 quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
 lightning.Trainer(max_epochs=steps // 5, default_root_dir=output, **quiet).fit(model, batches, ckpt_path=newest)
