@@ -148,6 +148,7 @@ class CatchUp:
     """Compare the manifest with every connected peer now; `AntiEntropy.level_with` reports the result."""
 
     dial: tuple[NodeId, ...] = ()  # the nodes to connect to, so that a later comparison includes them
+    since_ms: int | None = None  # a guest skips the members that have answered since then, as a listing is expensive
 
 
 @dataclass(frozen=True, slots=True)

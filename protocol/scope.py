@@ -24,6 +24,7 @@ QUOTA_BYTES_MAX = 1 << 60
 SCOPE_CHARACTERS_MAX = 2_000  # every handshake carries the scope
 GUEST_ROLE = "guest:"  # followed by the token's id, in a guest's member row
 ANY_KIND = "*"
+SLOW_LISTING = "this guest's scope takes too long to list (join with a narrower token)"
 _WILDCARD = re.compile(r"[*?\[]")
 _TOKEN_ID = re.compile(r"[0-9a-z]{0,32}")
 

@@ -23,7 +23,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.streams import leases, order, tenure
 from protocol.streams.leases import LEASES, Result
-from protocol.streams.procedures import Procedure, T, catch_up_or_list
+from protocol.streams.procedures import Procedure, T, catch_up_patiently
 from protocol.streams.quorum import Quorum
 from protocol.streams.run_reports import ATTEMPT
 from protocol.streams.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
@@ -90,9 +90,13 @@ class RunLeases:
 
     async def caught_up(self, seconds: float) -> bool:
         """Wait until this node has all the records that enough peers had when this call began."""
-        procedure = catch_up_or_list(self._view, self._timer, int(seconds * 1000))
+        procedure = catch_up_patiently(self._view, self._timer, int(seconds * 1000))
         self._has_caught_up = await self._execute(procedure)
         return self._has_caught_up
+
+    def is_listing(self) -> bool:
+        """Whether this is a guest that is still receiving a listing of its scope."""
+        return self._view.is_listing(self._timer.now_ms())
 
     def absent(self) -> list[NodeId]:
         """Return the persistent nodes that are not alive, and so may know a run that the others do not."""

@@ -15,6 +15,7 @@ from node.restore.workflow import Restored
 from node.watch.attempts import later_checkpoint
 from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code
+from protocol.scope import SLOW_LISTING
 from storage.snapshots.entries import ASIDE, PUBLISHING
 
 ASK_SECONDS = 3.0  # per request, so that the user soon learns why the start is delayed
@@ -57,7 +58,7 @@ class Resumption:
                 known = KnownRun(response["state"], response["absent"], response["here"])
                 if response["caught_up"]:
                     return known
-                why = "no peer has sent its records"
+                why = SLOW_LISTING if response.get("listing") else "no peer has sent its records"
                 if known.absent_nodes:
                     why = f"{_listed(known.absent_nodes)} cannot be reached"
                 if self.force or (known.was_written_here and known.absent_nodes):

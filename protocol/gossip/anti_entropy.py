@@ -97,7 +97,7 @@ class AntiEntropy:
         receiving = self.is_receiving_backlog() or self.tables.is_reading()
         return receiving or not self.larger_peers.isdisjoint(self.members.alive)
 
-    def catch_up(self) -> None:
+    def catch_up(self, since_ms: int | None = None) -> None:
         """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
         self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
         for peer in self.members.sessions:

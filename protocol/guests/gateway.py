@@ -27,7 +27,7 @@ from protocol.gossip.rumors import pages
 from protocol.guests import records as stream_records
 from protocol.guests.custody import Custody, is_guarded
 from protocol.guests.quotas import Quotas
-from protocol.guests.walks import Walk, Walks
+from protocol.guests.walks import PAGE, Walk, Walks
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.replication.removals import names_removed
 from protocol.scope import GUEST_ROLE, Access, GuestScope, guest_store, is_guest, token_of
@@ -42,6 +42,7 @@ ROW_MS_MIN = 1_000  # between changes of a guest's member row, each of which rea
 FUTURE_MS_MAX = 3_600_000  # a timestamp further ahead would rank above the later versions of every other writer
 REPORT_MS_MIN = 60_000  # between log events about one guest
 FORWARDING_MS = 20_000  # between confirmations of a running download; a guest waits a minute for the next
+LISTED_PER_REQUEST = 4 * PAGE  # records; with their holdings, about 300 kB, which a guest commits in one step
 OUTPUT_OFFERS_MAX = 256  # remembered per guest; far more than can await their answer
 _EFFECTS = (f.Hangup, f.Admit, f.Reserve, f.Unreserve, f.CheckHeld)  # besides `Send`
 _UNFILTERED = (m.Take, m.Receipt, m.ScopePage, Claims)  # about the guest's own offers, or about members
@@ -57,6 +58,7 @@ class Guest:
     has_address: bool = False  # it then offers every large artifact for download, although no member dials it
     follows: bool = False  # it gets new rows and changes of liveness
     listing: Walk | None = None
+    listed_count: int = 0  # the records sent since it last asked for more
     held_back: bool = False  # its listing waits until this node has caught up with its peers
     row_ms: int = 0
     reported_ms: int = -REPORT_MS_MIN
@@ -339,10 +341,12 @@ class Gateway:
         if self.sessions.get(guest.node) is not guest:
             return
         readable = self._access(guest).readable(records)
-        if not (readable or walk.is_done):
-            self.walks.advance(walk)
-            return
         self._send(guest, self._with_holdings(Rows(readable)))
+        guest.listed_count += len(readable)
+        if guest.listed_count < LISTED_PER_REQUEST and not walk.is_done:
+            self.walks.advance(walk)  # even a small scope has many prefixes, and each request costs a round trip
+            return
+        guest.listed_count = 0
         self.ctx.send(guest.node, m.ScopePage(more=not walk.is_done))
         if walk.is_done:
             guest.listing = None

@@ -38,8 +38,8 @@ class GuestLink(AntiEntropy):
         self.scope = scope
         self._followed: dict[NodeId, int] = {}  # when each is listed again
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
+        self._listed: dict[NodeId, int] = {}  # when each member's last complete listing was requested
         self._page_asked_ms: dict[NodeId, int] = {}  # when each member was last asked for a page
-        self._listed: dict[NodeId, int] = {}  # the same for each member's last complete listing
         self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # the user's holds from this guest that each member has
         self._heartbeat_ms = 0
 
@@ -53,14 +53,21 @@ class GuestLink(AntiEntropy):
     def is_receiving_backlog(self) -> bool:
         return not self._listed
 
-    def catch_up(self) -> None:
-        for peer in sorted(self.members.sessions):
+    def catch_up(self, since_ms: int | None = None) -> None:
+        peers = sorted(self.members.sessions) if since_ms is None else self._unanswered(since_ms)
+        for peer in peers:
             self._list(peer)
 
     def is_listing(self, since_ms: int) -> bool:
-        answered = self.level_with(since_ms)
-        awaited = [peer for peer in self.members.sessions if peer not in answered]
-        return any(self.ctx.now_ms - self._page_asked_ms.get(peer, 0) < PAGE_MS_MAX for peer in awaited)
+        """Whether a member that has not answered since then was asked for a page within `PAGE_MS_MAX`.
+
+        That includes one whose listing began too early and has just ended, because the next `catch_up` asks it again.
+        """
+        asked_ms = [self._page_asked_ms.get(peer, 0) for peer in self._unanswered(since_ms)]
+        return any(self.ctx.now_ms - each < PAGE_MS_MAX for each in asked_ms)
+
+    def _unanswered(self, since_ms: int) -> list[NodeId]:
+        return sorted(self.members.sessions.keys() - self.level_with(since_ms))
 
     def level_with(self, since_ms: int) -> set[NodeId]:
         return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}

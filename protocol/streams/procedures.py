@@ -19,7 +19,6 @@ from protocol.values import NodeId, Record
 
 PROBE_MS_MIN, PROBE_MS_MAX = 50, 1_000  # between requests for the peers' sketches
 STRAGGLERS_MS = 2_000  # for the remaining peers once enough have answered; a destroyed one never does
-LISTINGS_POLL_MS = 250  # each poll makes the members that have answered list the scope again
 LISTINGS_MS_MAX = 45_000  # `spore run` takes an agent for hung after a minute without an answer
 
 T = TypeVar("T")
@@ -51,7 +50,7 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
     probe_at_ms, pause_ms = began_ms, PROBE_MS_MIN
     while True:
         if timer.elapsed_ms() >= probe_at_ms:
-            yield CatchUp()
+            yield CatchUp(since_ms=since_ms)
             probe_at_ms = timer.elapsed_ms() + pause_ms
             pause_ms = min(PROBE_MS_MAX, pause_ms * 3 // 2) if view.members.sessions else PROBE_MS_MIN
         answered = view.level_with(since_ms)
@@ -64,7 +63,7 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
         yield timer.poll_ms
 
 
-def catch_up_or_list(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
+def catch_up_patiently(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
     """Catch up, and on a guest go on waiting while the members' listings arrive."""
     since_ms = timer.now_ms()
     if (yield from catch_up(view, timer, patience_ms)):
@@ -85,6 +84,6 @@ def await_listings(
     while timer.elapsed_ms() < deadline_ms and view.is_listing(since_ms):
         if is_enough(view.level_with(since_ms)):
             return True
-        yield CatchUp()  # a listing that began too early may just have ended
-        yield LISTINGS_POLL_MS
+        yield CatchUp(since_ms=since_ms)  # a listing that began too early may just have ended
+        yield timer.poll_ms
     return is_enough(view.level_with(since_ms))

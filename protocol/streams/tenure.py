@@ -16,9 +16,10 @@ from protocol.events import CatchUp, Declare
 from protocol.fleet import WATCH_KIND
 from protocol.names import RESERVED_KIND
 from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
+from protocol.scope import SLOW_LISTING
 from protocol.streams import holding, leases, order
 from protocol.streams.leases import Lease
-from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_or_list, declare
+from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_patiently, declare
 from protocol.streams.quorum import Quorum
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
@@ -161,7 +162,7 @@ def conclude(view: StreamView, timer: Timer, run: str, token: str, forced: bool)
     since_ms = timer.now_ms()
     is_informed = yield from _hear_of_successor(view, timer, (CONCLUDE_MS,) if forced else CONCLUDE_WAITS_MS)
     if not (is_informed or forced or Quorum.of(view).is_outnumbered()):
-        is_informed = yield from await_listings(view, timer, since_ms, bool)
+        is_informed = yield from await_listings(view, timer, since_ms, lambda answered: len(answered) > 0)
     lease = leases.current_lease(view.ctx, run)
     if lease is not None and lease.token != token:
         return Reason(Code.CONFLICT, f"{lease.node} has taken over the run")
@@ -171,7 +172,8 @@ def conclude(view: StreamView, timer: Timer, run: str, token: str, forced: bool)
         why = "most persistent nodes cannot be reached, so another machine may have taken over the run"
         return Reason(Code.PEER_UNREACHABLE, why)
     if not is_informed:
-        return Reason(Code.PEER_UNREACHABLE, "no member answers, so another machine may have taken over the run")
+        why = SLOW_LISTING if view.is_listing(since_ms) else "no member answers"
+        return Reason(Code.PEER_UNREACHABLE, f"{why}, so another machine may have taken over the run")
     return NO_REASON
 
 
@@ -196,7 +198,7 @@ def roll_back(
 
     `more` builds the events that concern the run's multi-host saves. Without an `index`, only those apply.
     """
-    if not (yield from catch_up_or_list(view, timer, ANSWER_ALIVE_MS)):
+    if not (yield from catch_up_patiently(view, timer, ANSWER_ALIVE_MS)):
         return NoMajority()
     outcome = yield from acquire(view, timer, run, token, True)
     if not isinstance(outcome, Granted):

@@ -44,6 +44,7 @@ class RunState(TypedDict):
     """The response to `run_state`. `state` and `node` are empty for a run that this node does not know."""
 
     caught_up: bool
+    listing: bool
     absent: list[str]
     state: str
     node: str
@@ -148,7 +149,14 @@ class RunsHandler:
         is_rolled_back = ranked[:1] != order.newest_first(ranked)[:1]
         known = lease_of(lease)
         here = known is not None and known.is_held_by(self.agent.node) and not is_rolled_back
-        return {"caught_up": caught_up, "absent": leases.absent(), "state": state, "node": node, "here": here}
+        return {
+            "caught_up": caught_up,
+            "listing": leases.is_listing(),
+            "absent": leases.absent(),
+            "state": state,
+            "node": node,
+            "here": here,
+        }
 
     async def run_begin(self, run: str, token: str, force: bool) -> RunNews:
         await self.agent.runs.acquire(require_lease_name(run), _token(token), force)

@@ -1,7 +1,6 @@
 """A guest uploads each byte once, and its quota follows its retirements and the issuer's changes."""
 
 from dataclasses import replace
-from random import Random
 
 import pytest
 
@@ -9,7 +8,6 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Retirement, retirement_name
-from protocol.core import NodeCore
 from protocol.fleet import Bandwidth, Host
 from protocol.guests import quotas
 from protocol.guests.gateway import FORWARDING_MS
@@ -17,16 +15,14 @@ from protocol.guests.quotas import set_quota
 from protocol.scope import Access, GuestScope, quota_name
 from protocol.transfers.forwarding import TRIES_MAX
 from protocol.values import NO_DIGEST, OfferItem
-from tests.protocol.core.test_guests import MB, SCOPE, sized, verdict, visit
+from tests.protocol.core.test_guests import MB, SCOPE, guest_bench, sized, verdict, visit
 from tests.protocol.core.test_streams import retirement, their_part
 from tests.support.cores import NAMES, Bench, fleet, holding, member, only, record, sent, takes
 
 
 def guest_with(size, of=None):
     """Return a guest that has accepted an artifact, and its record."""
-    guest = Bench("gpu1", of)
-    guest.core = NodeCore("gpu1", guest.store, guest.fleet, guest.catalog, Random(0), 1, scope=SCOPE)
-    guest.boot().connect("beta", "gamma")
+    guest = guest_bench(of).connect("beta", "gamma")
     logged = only(guest.done(replace(guest.put("file/run7/1", 1), size=size)), f.Log)
     return guest, logged[0].entry.record
 

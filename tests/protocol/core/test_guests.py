@@ -9,7 +9,9 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import INHERITED_MARK
+from protocol.core import NodeCore
 from protocol.errors import Code
+from protocol.fleet import Fleet
 from protocol.gossip.members import GUEST_SILENT_MS
 from protocol.guests.quotas import STAGED_MS
 from protocol.scope import GuestScope
@@ -18,6 +20,13 @@ from tests.support.cores import NAMES, NOW, Bench, hello, holding, member, only,
 
 MB = 10**6
 SCOPE = GuestScope(("model/*",), ("*/run7/*",), 10 * MB, "aa")
+
+
+def guest_bench(of: Fleet | None = None) -> Bench:
+    """Return the started core of the guest gpu1."""
+    guest = Bench("gpu1", of)
+    guest.core = NodeCore("gpu1", guest.store, guest.fleet, guest.catalog, Random(0), 1, scope=SCOPE)
+    return guest.boot()
 
 
 def scanned(alpha: Bench, effects: list[f.Effect]) -> list[f.Effect]:
@@ -98,17 +107,26 @@ def test_the_guests_of_a_token_share_a_quota_that_counts_stored_and_offered_byte
     assert verdict(alpha, sized(6, "gpu2", 5 * MB)) == ""
 
 
+def test_a_small_scope_is_listed_in_one_round_trip_however_many_prefixes_it_has() -> None:
+    names = ("model/1", "file/run7/2", "npz/run7/3")
+    wanted = {record(name, number) for number, name in enumerate(names, 1)}
+    alpha = Bench().has(*wanted).boot()
+    visit(alpha, "gpu1")
+    answer = scanned(alpha, alpha.hears("gpu1", m.ScopeWanted(first=True)))
+    assert sent(answer, m.ScopePage) == [("gpu1", m.ScopePage(more=False))]
+    assert {found for _, message in sent(answer, m.RowsMessage) for found in message.rows.records} == wanted
+
+
 def test_a_listing_comes_in_pages_that_the_guest_asks_for() -> None:
-    models = [record(f"model/{number}", number) for number in range(1, 600)]
-    alpha = (
-        Bench().has(*models, record("npz/secret", 900), holding("beta", 900), holding("beta", 1, present=False)).boot()
-    )
+    models = [record(f"model/{number}", number) for number in range(1, 2_400)]
+    secret = (record("npz/secret", 9_000), holding("beta", 9_000))
+    alpha = Bench().has(*models, *secret, holding("beta", 1, present=False)).boot()
     visit(alpha, "gpu1")
     pages = [scanned(alpha, alpha.hears("gpu1", m.ScopeWanted(first=True)))]
     while sent(pages[-1], m.ScopePage) == [("gpu1", m.ScopePage(more=True))]:
         pages.append(scanned(alpha, alpha.hears("gpu1", m.ScopeWanted(first=False))))
     rows = [message.rows for page in pages for _, message in sent(page, m.RowsMessage)]
-    assert len(pages) > 2
+    assert len(pages) == 3
     assert {found for each in rows for found in each.records} == set(models)
     assert [found for each in rows for found in each.holdings] == [holding("beta", 1, present=False)]
 

@@ -1,7 +1,7 @@
 """What an attempt and a hold wait for before they report success. The test plays the peers."""
 
+from collections import Counter
 from dataclasses import dataclass
-from random import Random
 
 import pytest
 
@@ -10,17 +10,17 @@ from node.run.flush import STEP_SECONDS
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.core import NodeCore
 from protocol.errors import Code
 from protocol.events import Declare
 from protocol.gossip.members import DIALLING_MS_MAX
+from protocol.scope import SLOW_LISTING
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams import confirmation, holding, leases, tenure
 from protocol.streams.confirmation import HoldOutcome
-from protocol.streams.procedures import catch_up_or_list
+from protocol.streams.procedures import await_listings, catch_up, catch_up_patiently
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
-from tests.protocol.core.test_guests import SCOPE
+from tests.protocol.core.test_guests import guest_bench
 from tests.protocol.core.test_history import Run
 from tests.support.cores import NAMES, Bench, record, sent
 from tests.support.cores import holding as held_by
@@ -168,10 +168,9 @@ class SlowScope:
     page_ms = 500
 
     def __init__(self, listing_ms):
-        self.bench = bench = Bench("gpu1")
-        bench.core = NodeCore("gpu1", bench.store, bench.fleet, bench.catalog, Random(0), 1, scope=SCOPE)
-        bench.boot().connect(*NAMES)
-        self.view = bench.core.streams
+        self.bench = guest_bench().connect(*NAMES)
+        self.view = self.bench.core.streams
+        self.listings = Counter()
         self.listing_ms = dict(zip(NAMES, listing_ms, strict=True))
         self._ends_ms, self._page_due_ms = {}, {}
         self.answer()
@@ -191,6 +190,7 @@ class SlowScope:
         now_ms = self.bench.now_ms
         for peer, request in sent(self.bench.effects, m.ScopeWanted):
             if request.first:
+                self.listings[peer] += 1
                 self._ends_ms[peer] = now_ms + self.listing_ms[peer]
             self._page_due_ms[peer] = now_ms + self.page_ms
         self.bench.effects.clear()
@@ -217,7 +217,7 @@ class SlowScope:
 def test_a_guest_takes_over_and_concludes_a_run_although_it_lists_its_scope_slowly(listing_ms):
     guest = SlowScope(listing_ms)
     guest.bench.told("gamma", record(leases.LEASES + "run7", 0, "gamma", meta=leases.Lease("running", "old").meta()))
-    assert guest.execute(catch_up_or_list(guest.view, guest, 3_000))
+    assert guest.execute(catch_up_patiently(guest.view, guest, 3_000))
     outcome = guest.execute(tenure.acquire(guest.view, guest, "run7", "own", True))
     assert outcome == tenure.Granted(leases.current_lease(guest.view.ctx, "run7").stamp)
     why, _ = guest.conclude()
@@ -230,7 +230,16 @@ def test_a_guest_whose_listings_stall_or_never_end_is_not_safe(page_ms, seconds_
     guest.page_ms = page_ms
     why, seconds = guest.conclude()
     assert why.code is Code.PEER_UNREACHABLE
+    assert why.startswith(SLOW_LISTING) == (page_ms == 500)
     assert seconds < seconds_max
+
+
+def test_a_guest_that_waits_for_a_majority_asks_no_member_for_a_second_answer():
+    guest = SlowScope([100, *[12_000] * 5])
+    since_ms = guest.now_ms()
+    guest.execute(catch_up(guest.view, guest, 3_000))
+    assert guest.execute(await_listings(guest.view, guest, since_ms, lambda answered: len(answered) == len(NAMES)))
+    assert guest.listings[NAMES[0]] == 1
 
 
 def test_a_forced_attempt_waits_for_no_listing():
