@@ -108,17 +108,6 @@ class Record:
         return text_in(self.meta, CONFLICT_OF)
 
     @property
-    def original_name(self) -> str:
-        """The name under which a checkpoint was saved, also if this is a conflict copy of a conflict copy.
-
-        No checkpoint has a `~` in its name, so the first one begins the labels. Another name may be cut too early.
-        """
-        if not self.conflict_of:
-            return self.name
-        folder, slash, last = self.conflict_of.rpartition("/")
-        return folder + slash + last.partition("~")[0]
-
-    @property
     def ranked_by(self) -> bytes:
         """The key that placement hashes: the digest, or a provisional key if the upload began during the write."""
         return (self.meta and text_in(self.meta, STAND_IN).encode()) or self.digest

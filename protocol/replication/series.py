@@ -33,7 +33,7 @@ from typing import NamedTuple
 from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
 from protocol.context import Context
 from protocol.fleet import Kind
-from protocol.names import RESERVED_KIND, is_composite, is_folder, kind_in
+from protocol.names import RESERVED_KIND, is_composite, is_folder, is_incomplete, kind_in
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retirements import is_held_version
@@ -64,6 +64,7 @@ _KERAS = re.compile(rf"(.*?)([0-9]+)-{_DECIMAL}((?:\.weights)?\.(?:h5|hdf5|keras
 _FREE_NUMBER = re.compile(r"(?<![a-z0-9])(?:[0-9a-f]{7,}|[0-9]+)(?![a-z0-9])", re.IGNORECASE)  # or a hash
 _CHECKPOINT = re.compile(r"checkpoint|ckpt|model|weights|step|epoch|iter|\.(?:pth?|safetensors)$", re.IGNORECASE)
 _OVERWRITTEN = re.compile(r"(?:last|latest|checkpoint|ckpt)[^0-9~]*", re.IGNORECASE)  # a series with a single name
+_MASK = "\x01"  # no valid name has a control character
 _PARTS_ENDING = ".distcp"  # torch.distributed.checkpoint: `__0_0.distcp`, `__0_1.distcp`, … are one checkpoint
 
 Order = tuple[int, int, int, int]  # save time, modification time, number, stamp
@@ -245,7 +246,7 @@ class Series:
         The answer comes from the manifest, not from the last sweep. It may be `LISTING_MS` old, and it is incomplete in
         a directory of more than `LISTING_MAX` records.
         """
-        name = record.original_name
+        name = _masked(self._saved_as(record))
         found, folder = series_in(replace(record, name=name)), name.rpartition("/")[0]
         if found is None:
             return []
@@ -256,16 +257,19 @@ class Series:
     def _list(self, folder: str) -> dict[str, list[Record]]:
         found: dict[str, list[tuple[Order, Record]]] = {}
         for record in self.ctx.catalog.below(folder, LISTING_MAX):
-            if record.state is State.LIVE and (member := series_in(record)):
+            if record.state is not State.LIVE or record.conflict_of:
+                continue
+            named = replace(record, name=_masked(record.name)) if "~" in record.name else record
+            if member := series_in(named):
                 found.setdefault(member[0], []).append((_order(record, member[1]), record))
         ranked = {series: sorted(members, key=lambda each: each[0], reverse=True) for series, members in found.items()}
         return {series: [record for _, record in members] for series, members in ranked.items()}
 
     def successors(self, record: Record) -> Iterator[Record]:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
-        name, kind = record.original_name, self.ctx.kind(record.name)
+        name, kind = self._saved_as(record), self.ctx.kind(record.name)
         order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
-        for member in self.members(record) if series_of(name) else self.ctx.catalog.versions(name):
+        for member in self.members(record) if series_of(_masked(name)) else self.ctx.catalog.versions(name):
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
             if entry.order <= order:
                 return
@@ -273,6 +277,16 @@ class Series:
             complete = member.state is State.LIVE and OPEN_MARK not in member.meta
             if same_run and complete and _supersedes(entry, record, order) and self._exists(member):
                 yield member
+
+    def _saved_as(self, record: Record) -> str:
+        """Return the name that the user chose, also for a conflict copy of a conflict copy."""
+        if not record.conflict_of:
+            return record.name
+        sources = (each for each in self.ctx.versions(record.conflict_of) if each.state is State.LIVE)
+        if any(not source.conflict_of for source in sources):
+            return record.conflict_of  # any `~` in it is the user's
+        folder, slash, last = record.conflict_of.rpartition("/")
+        return folder + slash + last.partition("~")[0]
 
     def _exists(self, record: Record) -> bool:
         return self.ctx.knows_record(record) and not self.ctx.deleted(record)
@@ -284,14 +298,14 @@ class Series:
     def outlives_expiry(self, record: Record) -> bool:
         """Whether this is the checkpoint that its run would resume from: no newer one has a copy."""
         kind = self.ctx.kind(record.name)
-        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.original_name):
+        if kind is None or kind.expire_newest or not _is_checkpoint(kind, self._saved_as(record)):
             return False
         return not any(map(self._has_copy, self.successors(record)))
 
     def is_newest_checkpoint(self, record: Record) -> bool:
         """Whether this is a checkpoint, and no newer one of its series exists on this node or elsewhere."""
         kind = self.ctx.kind(record.name)
-        if kind is None or not _is_checkpoint(kind, record.original_name):
+        if kind is None or not _is_checkpoint(kind, self._saved_as(record)):
             return False
         return not any(self.ctx.places(newer.digest) or self._has_copy(newer) for newer in self.successors(record))
 
@@ -307,8 +321,19 @@ def _order(record: Record, number: int) -> Order:
     return (*times, number, record.hlc)
 
 
+def _masked(name: str) -> str:
+    """Hide each `~` in the file name of a user's save from `series_of`, which takes it for a conflict copy's label.
+
+    Only the rules about the last copy use this. Eviction must form the same series as released nodes do.
+    """
+    if is_incomplete(name):
+        return name
+    folder, slash, last = name.rpartition("/")
+    return folder + slash + last.replace("~", _MASK)
+
+
 def _number(name: str) -> int:
-    found = series_of(name)
+    found = series_of(_masked(name))
     return found[1] if found else 0
 
 
@@ -319,7 +344,8 @@ def _supersedes(member: SeriesEntry, record: Record, order: Order) -> bool:
 
 def _is_checkpoint(kind: Kind, name: str) -> bool:
     """Whether a run could resume from this name. Numbered games, logs and data files are not checkpoints."""
-    last = name.rpartition("/")[2]
-    if not (series_of(name) or _OVERWRITTEN.fullmatch(last)):
+    masked = _masked(name)
+    last = masked.rpartition("/")[2]
+    if not (series_of(masked) or _OVERWRITTEN.fullmatch(last)):
         return False
     return bool(kind.newest_kept) or is_folder(name) or bool(_CHECKPOINT.search(f"{kind.name} {last}"))

@@ -95,6 +95,28 @@ def test_a_conflict_copy_of_a_conflict_copy_of_the_newest_checkpoint_does_not_ex
     assert alpha.catalog.versions(second.name) == (second,)
 
 
+def expired_among(*made: Record) -> list[str]:
+    alpha = ready().has(*made, *(holding("gamma", each.digest[3]) for each in made))
+    return forgotten(swept(alpha))
+
+
+@pytest.mark.parametrize("pattern", ["lr~0.1-step{}.pt", "step{}~ema.pt", "~model-{}.pt", "a~b/checkpoint-{}"])
+def test_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde(pattern) -> None:
+    older, newest = (record(f"one/{pattern.format(step)}", step, at_ms=OLD + step) for step in (5, 6))
+    assert expired_among(older, newest) == [older.name]
+
+
+def test_a_conflict_copy_of_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde() -> None:
+    loser = record("one/lr~0.1-step5.pt", 5, "delta", at_ms=OLD)
+    assert expired_among(set_apart(loser, "delta"), record(loser.name, 6, at_ms=OLD + 1)) == []
+
+
+def test_a_tilde_neither_joins_two_series_nor_protects_an_incomplete_checkpoint() -> None:
+    names = ["one/step-5.pt", "one/step~6.pt", "one/checkpoint-7~incomplete", "one/last.ckpt~incomplete"]
+    made = [record(name, number, at_ms=OLD + number) for number, name in enumerate(names, 5)]
+    assert sorted(expired_among(*made)) == names[2:]
+
+
 def test_an_offer_of_an_expired_version_is_refused_with_the_reason() -> None:
     alpha = ready()
     (_, take), *_ = sent(alpha.offer("beta", record("one/old", 5, at_ms=OLD)), m.Take)
