@@ -588,12 +588,10 @@ class NodeCore:
         self.outbound.on_receipt(peer, receipt)
 
     def _on_indirect_query(self, peer: NodeId, query: m.IndirectQuery) -> None:
-        self.outbound.indirect_queries.on_indirect_query(peer, query, self._acknowledges_indirectly)
-
-    def _acknowledges_indirectly(self, record: Record) -> bool:
-        """Whether this node has its own copy. If not, it may make one from a root peer's file for the next query."""
-        self.publications.copy_if_borrowed(record)
-        return self.ctx.states(record.digest) and not self.policy.is_borrowed_part(record)
+        queries = self.outbound.indirect_queries
+        for record in queries.records_asked_of_us(query):
+            self.publications.copy_if_borrowed(record)  # so that the next query can be answered
+        queries.on_indirect_query(peer, query, self.policy.has_own_copy)
 
     def _on_confirm(self, peer: NodeId, message: m.Confirm) -> None:
         if message.audit:

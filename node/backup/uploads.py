@@ -101,7 +101,7 @@ class Uploads:
 
     def _is_of_stream(self, record: Record) -> bool:
         """Whether this is a part, an index or a control record of a stream that the bucket stores."""
-        if stream := stream_described_by(record):
+        if stream := stream_described_by(record.name):
             return self.takes_stream(stream)
         return is_composite(record.name) and self.path_of(record) is not None
 

@@ -58,8 +58,10 @@ class Policy:
         A part belongs to the one node on a shared root that stored it, which may delete it without knowing this record.
         That also holds for a file that we have taken over, because its owner may only be cut off.
         """
-        if not is_composite(record.name):
-            return self.ctx.holds(record.digest)
+        return self.has_own_copy(record) if is_composite(record.name) else self.ctx.holds(record.digest)
+
+    def has_own_copy(self, record: Record) -> bool:
+        """Whether this node itself has announced a copy of a version, and that is not a borrowed part."""
         return self.ctx.states(record.digest) and not self.is_borrowed_part(record)
 
     def is_borrowed_part(self, record: Record) -> bool:

@@ -31,19 +31,15 @@ def controlled_stream(name: str) -> str | None:
     return None if run is None else stream_of(run)
 
 
-def stream_described_by(record: Record) -> str | None:
-    """Return the stream of a retirement, a deletion, a hold or a run's lease, or None for any other record."""
-    return _described_stream(record.name)
-
-
-def _described_stream(name: str) -> str | None:
+def stream_described_by(name: str) -> str | None:
+    """Return the stream in the name of a retirement, a deletion, a hold or a run's lease, or None for any other."""
     retired = retired_epoch(name)
     return retired[0] if retired else deleted_stream(name) or controlled_stream(name)
 
 
 def is_committing(view: StreamView, stream: str) -> bool:
     """Whether a record that describes a stream is not on disk yet. Its commit may fail, so pruning must wait."""
-    return any(_described_stream(name) == stream for name in view.ctx.names_being_committed())
+    return any(stream_described_by(name) == stream for name in view.ctx.names_being_committed())
 
 
 def is_control_of(stream: str, record: Record) -> bool:

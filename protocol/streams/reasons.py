@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from protocol.streams import order
-from protocol.streams.keeping import Kept, Rule, kept_by_protection
+from protocol.streams.keeping import Kept, Rule
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import WatchPolicy, releasable
+from protocol.streams.watch_retention import WatchPolicy
 from protocol.values import RecordKey
 
 
@@ -19,14 +19,8 @@ def reasons_for(view: StreamView, name: str, keep_last: int = 0) -> dict[RecordK
     history = order.history_of(view, current)
     policy = WatchPolicy(view, stream_of(name), history, keep_last or Summary.of(current).keep_last)
     reasons: dict[RecordKey, list[Kept]] = {index.key: [] for index in snapshots}
-    explained = policy.explain(history)
-    for kept in explained:
+    for kept in (*policy.explain(history), *policy.kept_against_guests()):
         reasons.setdefault(kept.index.key, []).append(kept)
-    may_end = releasable(view, policy.protected, explained)
-    for protected in policy.protected:  # beyond the bound, those stay that only a guest's snapshots displace
-        key = protected.point.index.key
-        if protected not in may_end and not reasons.get(key):
-            reasons[key] = [kept_by_protection(protected)]
     durable_at = next((at for at, index in enumerate(history) if view.is_durable(index)), len(history))
     needed = {index.key for index in (*history[:durable_at], *policy(history[durable_at:]))}
     continued = {index.key for index in history}

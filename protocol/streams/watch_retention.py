@@ -81,6 +81,14 @@ class WatchPolicy:
             *(Kept(index, Rule.BEFORE_DELETION) for index in before_deletion(history)),
         ]
 
+    def kept_against_guests(self) -> list[Kept]:
+        """Return the protected snapshots beyond the bound. They stay if only a guest's snapshots displace them."""
+        kept = self.explain(self._history)
+        kept_keys = {each.index.key for each in kept}
+        may_end = releasable(self._view, self.protected, kept)
+        staying = [each for each in self.protected if each not in may_end]
+        return [keeping.kept_by_protection(each) for each in staying if each.point.index.key not in kept_keys]
+
     def decisions(self) -> list[Declare]:
         """Return the events that record new protections and release surplus ones. Post them before pruning."""
         kept = self.explain(self._history)

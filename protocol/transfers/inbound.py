@@ -191,7 +191,10 @@ class Inbound:
         if self.policy.can_acknowledge(record) and not unproven:
             known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"
-        if record.digest in self.arriving or (self.recording and self.publications.copy_if_borrowed(record)):
+        if record.digest in self.arriving:
+            return m.BUSY
+        if self.recording and self.publications.can_copy_borrowed(record):
+            self.publications.copy_if_borrowed(record)  # the sender offers it again, and then gets HAVE
             return m.BUSY
         if not self.members.own.accepting and record.digest not in self.requested_uploads.open:
             return f"the disk of {self.ctx.node} is at its cap"

@@ -68,11 +68,17 @@ class IndirectQueries:
                 self.ctx.send(to, query)
         elif query.answer:
             self._answered(query)
-        elif not self.members.is_store_failing:
-            records = [self.ctx.catalog.record(key) for key in query.keys]
-            held = tuple(record.key for record in records if record is not None and acknowledges(record))
+        else:
+            held = tuple(record.key for record in self.records_asked_of_us(query) if acknowledges(record))
             if held:
                 self.ctx.send(peer, replace(query, keys=held, answer=True))
+
+    def records_asked_of_us(self, query: IndirectQuery) -> list[Record]:
+        """Return the known versions in a question to this node. A node whose store is failing answers for none."""
+        if query.answer or query.asked != self.ctx.node or self.members.is_store_failing:
+            return []
+        records = [self.ctx.catalog.record(key) for key in query.keys]
+        return [record for record in records if record is not None]
 
     def _answered(self, query: IndirectQuery) -> None:
         asked = self.backlog.unreached.get(query.asked, {})

@@ -117,7 +117,7 @@ def _checked(record: Record | None) -> Record:
     try:
         if record is None or record.state is not State.LIVE:
             raise WireError("it is malformed")
-        if not (is_composite(record.name) or (stream_described_by(record) and record.digest == NO_DIGEST)):
+        if not (is_composite(record.name) or (stream_described_by(record.name) and record.digest == NO_DIGEST)):
             raise WireError(f"{record.name} does not belong to a stream")
         return unpack_record(pack_record(record))
     except (WireError, ValueError, TypeError) as error:

@@ -117,7 +117,7 @@ class BucketStreams:
 
     def note(self, record: Record, item: Item | None = None) -> None:
         """Schedule a pass for any record of a stream. With `item`, start it at once and resolve the item."""
-        described = stream_described_by(record)
+        described = stream_described_by(record.name)
         self._schedule(described or called(record.name), record, item)
         if run := deleted_stream(record.name):  # it also applies to the run's multi-host saves
             shares = filter(is_shared, indexes_below(self._context.core.streams, run))
@@ -125,7 +125,7 @@ class BucketStreams:
                 self._schedule(name, record, None)
 
     def _schedule(self, name: str, record: Record, item: Item | None) -> None:
-        described = stream_described_by(record)
+        described = stream_described_by(record.name)
         own_part = record.origin == self._context.node and not (described or is_index(record.name))
         if item is None and own_part and record.size <= BUNDLED_BYTES_MAX:
             return  # its index follows
@@ -234,7 +234,7 @@ class BucketStreams:
     def _uploaders(self, stream: str, record: Record) -> list[NodeId]:
         context, features_of = self._context, self._context.core.capabilities.features_of
         able = [u for u in self._uploads.uploader_set.able if u.node == context.node or STREAMS in features_of(u.node)]
-        around = None if stream_described_by(record) else context.core.backlog.pool_of(record)
+        around = None if stream_described_by(record.name) else context.core.backlog.pool_of(record)
         holders = [candidate.node for candidate in around.candidates[: around.copies]] if around else []
         return backup.stream_uploaders(able, stream, record.origin, holders)
 
@@ -269,7 +269,7 @@ class BucketStreams:
         await self._adopt_holds(inventory)
         self._reconcile(tracked, asked)
         stored = [each.index.order for each in inventory.verified.values()]
-        has_first = not stream_described_by(first) and bool(stored) and first.order <= max(stored)
+        has_first = not stream_described_by(first.name) and bool(stored) and first.order <= max(stored)
         if step is Step.LOOK and has_first and not (controls or self._is_deleted(tracked)):
             tracked.retirements -= retirements
             return True
@@ -283,7 +283,7 @@ class BucketStreams:
         finally:
             self.busy -= 1
             uploads.count(copier.files - files, copier.size_bytes - size_bytes)
-        for item in (item for item in asked if not (item.url or item.replaced or stream_described_by(item.record))):
+        for item in filter(_awaits_upload, asked):
             item.failures, item.why, finished = item.failures + 1, NO_BYTES, False
         if not await copier.prune():
             return False
@@ -291,7 +291,7 @@ class BucketStreams:
         tracked.controls -= controls
         for key in retirements | controls:
             uploads.cache.add(uploads.key, key)
-        for item in (item for item in asked if stream_described_by(item.record)):
+        for item in (item for item in asked if stream_described_by(item.record.name)):
             self._resolve(tracked, item)
         if not finished and copier.files > files:  # there was progress, so the next pass needs no backoff
             tracked.changed = tracked.changed or (time.monotonic(), first)
@@ -312,7 +312,7 @@ class BucketStreams:
         view, backlog = self._context.core.streams, self._context.core.backlog
         epochs = view.epochs(tracked.name)
         described = {r.key for records in planning.lacking(epochs, copier.archive.inventory, bool) for r in records}
-        items = [item for item in asked if not (item.url or item.replaced or stream_described_by(item.record))]
+        items = [item for item in asked if _awaits_upload(item)]
         items = [item for item in items if item.record.key not in described and backlog.has_bytes(item.record.digest)]
         await copier.store([item.record for item in items], bundle=False)
         for item in items:
@@ -346,7 +346,7 @@ class BucketStreams:
         self._verify(sorted(verified - (before or set())))
         tracked.verified = verified
         tracked.loose = {key for key in tracked.loose if key in kept and inventory.locate(kept[key])} - verified
-        for item in (item for item in asked if not stream_described_by(item.record)):
+        for item in (item for item in asked if not stream_described_by(item.record.name)):
             item.replaced = item.record.key not in kept
             if item.replaced or item.record.key in verified:
                 self._resolve(tracked, item)
@@ -489,3 +489,8 @@ async def _nap(tracked: Tracked, seconds: float) -> None:
             await asyncio.wait_for(tracked.wake.wait(), left_seconds)
         except TimeoutError:
             return
+
+
+def _awaits_upload(item: Item) -> bool:
+    """Whether an item is a part or an index that is still wanted and not yet in the backup."""
+    return not (item.url or item.replaced or stream_described_by(item.record.name))
