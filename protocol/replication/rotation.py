@@ -234,7 +234,7 @@ class Rotation:
 
     def _is_rotated_out(self, record: Record) -> bool:
         versions, keep = self.ctx.versions(record.name), self.series.kept(record)
-        if UNDELETED_MARK in record.meta:
+        if UNDELETED_MARK in record.meta or series_in(record) is None:
             return False
         if not keep or record.conflict_of or not versions or versions[0].key != record.key:
             return False

@@ -28,6 +28,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import lru_cache
+from itertools import accumulate
 from typing import NamedTuple
 
 from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
@@ -279,14 +280,17 @@ class Series:
                 yield member
 
     def _saved_as(self, record: Record) -> str:
-        """Return the name that the user chose, also for a conflict copy of a conflict copy."""
-        if not record.conflict_of:
+        """Return the name that the user chose for a checkpoint, also if this is a conflict copy of a conflict copy.
+
+        Each `~` may begin a label or belong to the user's name, so this returns the shortest name of a checkpoint. It
+        reads no other record, because all nodes must decide alike.
+        """
+        kind = self.ctx.kind(record.name)
+        if kind is None or not record.conflict_of:
             return record.name
-        sources = (each for each in self.ctx.versions(record.conflict_of) if each.state is State.LIVE)
-        if any(not source.conflict_of for source in sources):
-            return record.conflict_of  # any `~` in it is the user's
         folder, slash, last = record.conflict_of.rpartition("/")
-        return folder + slash + last.partition("~")[0]
+        shortest_first = [folder + slash + cut for cut in accumulate(last.split("~"), "{}~{}".format)]
+        return next((name for name in shortest_first if _is_checkpoint(kind, name)), shortest_first[0])
 
     def _exists(self, record: Record) -> bool:
         return self.ctx.knows_record(record) and not self.ctx.deleted(record)
@@ -324,7 +328,7 @@ def _order(record: Record, number: int) -> Order:
 def _masked(name: str) -> str:
     """Hide each `~` in the file name of a user's save from `series_of`, which takes it for a conflict copy's label.
 
-    Only the rules about the last copy use this. Eviction must form the same series as released nodes do.
+    Such a series only keeps its newest member. Eviction and rotation skip it, as released nodes do.
     """
     if is_incomplete(name):
         return name

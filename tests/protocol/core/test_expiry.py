@@ -106,9 +106,10 @@ def test_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde(patte
     assert expired_among(older, newest) == [older.name]
 
 
-def test_a_conflict_copy_of_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde() -> None:
-    loser = record("one/lr~0.1-step5.pt", 5, "delta", at_ms=OLD)
-    assert expired_among(set_apart(loser, "delta"), record(loser.name, 6, at_ms=OLD + 1)) == []
+@pytest.mark.parametrize("name", ["lr~0.1-step5.pt", "checkpoint-5~seed1", "last.ckpt~rank0"])
+@pytest.mark.parametrize("labels", [("delta",), ("delta", "beta")])
+def test_a_conflict_copy_of_the_newest_checkpoint_does_not_expire_if_its_own_name_has_a_tilde(name, labels) -> None:
+    assert expired_among(reduce(set_apart, labels, record(f"one/{name}", 5, "delta", at_ms=OLD))) == []
 
 
 def test_a_tilde_neither_joins_two_series_nor_protects_an_incomplete_checkpoint() -> None:

@@ -184,6 +184,15 @@ def test_for_checkpoints_outside_the_root_the_newest_put_says_which_remain(liste
     assert deleted(alpha) == expected
 
 
+def test_content_stays_if_the_trainer_still_has_it_under_a_name_with_a_tilde() -> None:
+    steps = [saved(step, meta=hook_meta("/a", step, "5,6")) for step in range(1, 7)]
+    copies = [saved(step, meta=hook_meta("/b", step, "1,2,3,4,5,6")) for step in range(1, 7)]
+    renamed = [replace(each, name=f"run/b/ema~step-{step}") for step, each in enumerate(copies, 1)]
+    alpha = trainer([*steps, *renamed], on_disk=())
+    save(alpha, 7, watched=False, meta=hook_meta("/a", 7, "5,6,7"))
+    assert deleted(alpha) == []
+
+
 def overtaken(copied: bool) -> Bench:
     """Step 7 is pending and rotated out, and two newer steps are durable. If `copied`, beta has step 7."""
     alpha = trainer(on_disk=(1, 2, 3, 4, 5, 6))
