@@ -23,7 +23,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.streams import leases, order, tenure
 from protocol.streams.leases import LEASES, Result
-from protocol.streams.procedures import Procedure, T, catch_up_patiently
+from protocol.streams.procedures import Procedure, T, catch_up_with_listings
 from protocol.streams.quorum import Quorum
 from protocol.streams.run_reports import ATTEMPT
 from protocol.streams.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
@@ -59,6 +59,7 @@ class RunLeases:
         self._ending: set[str] = set()  # the runs whose end is being written
         self.tenures: dict[str, Tenure] = {}  # by the name of the lease
         self._has_caught_up = False  # at the last attempt
+        self.was_listing = False  # that attempt failed while this guest's listing of its scope still advanced
         self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
         self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
 
@@ -90,13 +91,11 @@ class RunLeases:
 
     async def caught_up(self, seconds: float) -> bool:
         """Wait until this node has all the records that enough peers had when this call began."""
-        procedure = catch_up_patiently(self._view, self._timer, int(seconds * 1000))
+        since_ms = self._timer.now_ms()
+        procedure = catch_up_with_listings(self._view, self._timer, int(seconds * 1000))
         self._has_caught_up = await self._execute(procedure)
+        self.was_listing = not self._has_caught_up and self._view.is_listing(since_ms)
         return self._has_caught_up
-
-    def is_listing(self) -> bool:
-        """Whether this is a guest that is still receiving a listing of its scope."""
-        return self._view.is_listing(self._timer.now_ms())
 
     def absent(self) -> list[NodeId]:
         """Return the persistent nodes that are not alive, and so may know a run that the others do not."""

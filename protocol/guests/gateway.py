@@ -42,7 +42,7 @@ ROW_MS_MIN = 1_000  # between changes of a guest's member row, each of which rea
 FUTURE_MS_MAX = 3_600_000  # a timestamp further ahead would rank above the later versions of every other writer
 REPORT_MS_MIN = 60_000  # between log events about one guest
 FORWARDING_MS = 20_000  # between confirmations of a running download; a guest waits a minute for the next
-LISTED_PER_REQUEST = 4 * PAGE  # records; with their holdings, about 300 kB, which a guest commits in one step
+LISTED_PER_REQUEST = 4 * PAGE  # records, rounded up to a whole page; that bounds the guest's uncommitted rows
 OUTPUT_OFFERS_MAX = 256  # remembered per guest; far more than can await their answer
 _EFFECTS = (f.Hangup, f.Admit, f.Reserve, f.Unreserve, f.CheckHeld)  # besides `Send`
 _UNFILTERED = (m.Take, m.Receipt, m.ScopePage, Claims)  # about the guest's own offers, or about members
@@ -58,7 +58,7 @@ class Guest:
     has_address: bool = False  # it then offers every large artifact for download, although no member dials it
     follows: bool = False  # it gets new rows and changes of liveness
     listing: Walk | None = None
-    listed_count: int = 0  # the records sent since it last asked for more
+    listed_count: int = 0  # the records sent since the guest's last request
     held_back: bool = False  # its listing waits until this node has caught up with its peers
     row_ms: int = 0
     reported_ms: int = -REPORT_MS_MIN

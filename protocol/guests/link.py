@@ -27,7 +27,7 @@ SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled
 FOLLOWED_MAX = 2  # one may die unnoticed for a while
 RELIST_MS_MIN = 600_000  # a new listing repairs what a failed commit or a member's bulk catch-up left out
 RELIST_SHARE = 100  # listing takes at most a hundredth of the time
-PAGE_MS_MAX = 5_000  # for one round trip and one commit; after that, nobody waits for the listing
+STALLED_MS = 5_000  # a run stops waiting for a listing that has delivered no rows for this long
 _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
 
 
@@ -39,7 +39,7 @@ class GuestLink(AntiEntropy):
         self._followed: dict[NodeId, int] = {}  # when each is listed again
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
         self._listed: dict[NodeId, int] = {}  # when each member's last complete listing was requested
-        self._page_asked_ms: dict[NodeId, int] = {}  # when each member was last asked for a page
+        self._advanced_ms: dict[NodeId, int] = {}  # the last request or arrival of rows in each member's listing
         self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # the user's holds from this guest that each member has
         self._heartbeat_ms = 0
 
@@ -59,12 +59,12 @@ class GuestLink(AntiEntropy):
             self._list(peer)
 
     def is_listing(self, since_ms: int) -> bool:
-        """Whether a member that has not answered since then was asked for a page within `PAGE_MS_MAX`.
+        """Whether the listing of a member that has not answered since `since_ms` has advanced within `STALLED_MS`.
 
-        That includes one whose listing began too early and has just ended, because the next `catch_up` asks it again.
+        That includes a listing that began too early and has just ended, because the next `catch_up` repeats it.
         """
-        asked_ms = [self._page_asked_ms.get(peer, 0) for peer in self._unanswered(since_ms)]
-        return any(self.ctx.now_ms - each < PAGE_MS_MAX for each in asked_ms)
+        advanced_ms = [self._advanced_ms.get(peer, 0) for peer in self._unanswered(since_ms)]
+        return any(self.ctx.now_ms - each < STALLED_MS for each in advanced_ms)
 
     def _unanswered(self, since_ms: int) -> list[NodeId]:
         return sorted(self.members.sessions.keys() - self.level_with(since_ms))
@@ -77,6 +77,8 @@ class GuestLink(AntiEntropy):
         return {peer for peer, holds in self._listed_holds.items() if all(holds.get(r.name) == r.hlc for r in records)}
 
     def on_records(self, peer: NodeId, records: Iterable[Record]) -> None:
+        if peer in self._listing:
+            self._advanced_ms[peer] = self.ctx.now_ms
         for record in records:
             if record.origin == self.ctx.node and (hold := hold_of(record)) is not None and hold.label:
                 self._listed_holds.setdefault(peer, {})[record.name] = record.hlc
@@ -127,7 +129,7 @@ class GuestLink(AntiEntropy):
             self._ask_for_page(peer, m.ScopeWanted(first=True, follow=peer in self._followed))
 
     def _ask_for_page(self, peer: NodeId, request: m.ScopeWanted) -> None:
-        self._page_asked_ms[peer] = self.ctx.now_ms
+        self._advanced_ms[peer] = self.ctx.now_ms
         self.ctx.send(peer, request)
 
     def _resend(self, peer: NodeId, walk: Walk, records: list[Record]) -> None:

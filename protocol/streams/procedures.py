@@ -63,7 +63,7 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
         yield timer.poll_ms
 
 
-def catch_up_patiently(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
+def catch_up_with_listings(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
     """Catch up, and on a guest go on waiting while the members' listings arrive."""
     since_ms = timer.now_ms()
     if (yield from catch_up(view, timer, patience_ms)):

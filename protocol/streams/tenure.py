@@ -19,7 +19,7 @@ from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
 from protocol.scope import SLOW_LISTING
 from protocol.streams import holding, leases, order
 from protocol.streams.leases import Lease
-from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_patiently, declare
+from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_with_listings, declare
 from protocol.streams.quorum import Quorum
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
@@ -96,7 +96,7 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
     """Wait until a majority has answered, and up to `for_all_ms` for the other persistent nodes."""
     since_ms, deadline_ms = timer.now_ms(), timer.elapsed_ms() + ANNOUNCE_MS
     all_deadline_ms = timer.elapsed_ms() + for_all_ms
-    yield CatchUp(Quorum.of(view).to_dial())
+    yield CatchUp(Quorum.of(view).to_dial(), since_ms)
     while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms())):
         quorum, answered = Quorum.of(view), view.level_with(since_ms)
         waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
@@ -104,7 +104,7 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
             return True
         if timer.elapsed_ms() >= deadline_ms:
             break
-        yield CatchUp(Quorum.of(view).to_dial())
+        yield CatchUp(Quorum.of(view).to_dial(), since_ms)
         yield timer.poll_ms
     return (yield from await_listings(view, timer, since_ms, lambda answered: _is_majority(view, answered)))
 
@@ -198,7 +198,7 @@ def roll_back(
 
     `more` builds the events that concern the run's multi-host saves. Without an `index`, only those apply.
     """
-    if not (yield from catch_up_patiently(view, timer, ANSWER_ALIVE_MS)):
+    if not (yield from catch_up_with_listings(view, timer, ANSWER_ALIVE_MS)):
         return NoMajority()
     outcome = yield from acquire(view, timer, run, token, True)
     if not isinstance(outcome, Granted):

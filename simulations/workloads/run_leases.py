@@ -8,7 +8,7 @@ from protocol.events import Declare
 from protocol.run_states import RUNNING, STOPPED
 from protocol.streams import leases, order, tenure
 from protocol.streams.leases import Lease
-from protocol.streams.procedures import catch_up_patiently
+from protocol.streams.procedures import catch_up_with_listings
 from protocol.streams.quorum import Quorum
 from protocol.streams.tenure import Granted
 from protocol.values import Hlc, Record
@@ -33,7 +33,7 @@ class Tenure:
         return len(Quorum.of(self.view).absent)
 
     def catch_up(self, patience_ms: int) -> Step[bool]:
-        return execute(self.node, catch_up_patiently(self.view, self.timer, patience_ms))
+        return execute(self.node, catch_up_with_listings(self.view, self.timer, patience_ms))
 
     def acquire(self, has_caught_up: bool) -> Step[bool]:
         procedure = tenure.acquire(self.view, self.timer, self.run, self.token, has_caught_up)

@@ -44,7 +44,7 @@ class RunState(TypedDict):
     """The response to `run_state`. `state` and `node` are empty for a run that this node does not know."""
 
     caught_up: bool
-    listing: bool
+    listing: bool  # this guest has not caught up, because its scope takes too long to list
     absent: list[str]
     state: str
     node: str
@@ -151,7 +151,7 @@ class RunsHandler:
         here = known is not None and known.is_held_by(self.agent.node) and not is_rolled_back
         return {
             "caught_up": caught_up,
-            "listing": leases.is_listing(),
+            "listing": leases.was_listing,
             "absent": leases.absent(),
             "state": state,
             "node": node,

@@ -17,7 +17,7 @@ from protocol.scope import SLOW_LISTING
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams import confirmation, holding, leases, tenure
 from protocol.streams.confirmation import HoldOutcome
-from protocol.streams.procedures import await_listings, catch_up, catch_up_patiently
+from protocol.streams.procedures import await_listings, catch_up, catch_up_with_listings
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
 from tests.protocol.core.test_guests import guest_bench
@@ -166,6 +166,7 @@ class SlowScope:
 
     poll_ms = 100
     page_ms = 500
+    sends_rows = False  # while a page is on its way
 
     def __init__(self, listing_ms):
         self.bench = guest_bench().connect(*NAMES)
@@ -194,6 +195,8 @@ class SlowScope:
                 self._ends_ms[peer] = now_ms + self.listing_ms[peer]
             self._page_due_ms[peer] = now_ms + self.page_ms
         self.bench.effects.clear()
+        for peer in self._page_due_ms if self.sends_rows else ():
+            self.bench.told(peer, record("model/1", 1))
         for peer in [peer for peer, due_ms in self._page_due_ms.items() if due_ms <= now_ms]:
             del self._page_due_ms[peer]
             self.bench.done(e.Received(peer, m.ScopePage(more=now_ms < self._ends_ms[peer])))
@@ -217,7 +220,7 @@ class SlowScope:
 def test_a_guest_takes_over_and_concludes_a_run_although_it_lists_its_scope_slowly(listing_ms):
     guest = SlowScope(listing_ms)
     guest.bench.told("gamma", record(leases.LEASES + "run7", 0, "gamma", meta=leases.Lease("running", "old").meta()))
-    assert guest.execute(catch_up_patiently(guest.view, guest, 3_000))
+    assert guest.execute(catch_up_with_listings(guest.view, guest, 3_000))
     outcome = guest.execute(tenure.acquire(guest.view, guest, "run7", "own", True))
     assert outcome == tenure.Granted(leases.current_lease(guest.view.ctx, "run7").stamp)
     why, _ = guest.conclude()
@@ -234,12 +237,19 @@ def test_a_guest_whose_listings_stall_or_never_end_is_not_safe(page_ms, seconds_
     assert seconds < seconds_max
 
 
-def test_a_guest_that_waits_for_a_majority_asks_no_member_for_a_second_answer():
+def test_a_guest_that_waits_for_slow_members_does_not_ask_a_fast_one_again():
     guest = SlowScope([100, *[12_000] * 5])
     since_ms = guest.now_ms()
     guest.execute(catch_up(guest.view, guest, 3_000))
     assert guest.execute(await_listings(guest.view, guest, since_ms, lambda answered: len(answered) == len(NAMES)))
     assert guest.listings[NAMES[0]] == 1
+
+
+def test_a_guest_waits_for_a_long_page_while_its_rows_arrive():
+    guest = SlowScope([12_000] * 6)
+    guest.page_ms, guest.sends_rows = 8_000, True
+    why, _ = guest.conclude()
+    assert not why
 
 
 def test_a_forced_attempt_waits_for_no_listing():
