@@ -246,7 +246,10 @@ class Tracker:
         return isinstance(self.source, DatabaseSource) and self.source.is_main_file_representative()
 
     def compare_rows(self, version: Record) -> RowComparison:
-        """Decide whether the database still has the rows sampled from a version. One without rows is always continued.
+        """Decide whether the database still has the rows sampled from a version.
+
+        The result is UNKNOWN while the database cannot be queried. Otherwise, a version without a sample is continued.
+        The caller must therefore rule out a version of an older release, which has rows but no sample.
 
         The query reads the main file as if it were immutable, which takes no lock and ignores the WAL. It can therefore
         fail during a checkpoint, and is then repeated. The follower deletes a whole version only after CONTINUED.

@@ -71,7 +71,7 @@ class Lease:
         """Record how the run ended. If the agent is gone, the run is listed as interrupted and can be run again.
 
         The next attempt reads this state to learn whether the run has finished, and can take the lease without a wait.
-        `last` tells the agent that this process stops it next.
+        `last` tells the agent that this process stops it next, so that its shutdown waits for no further writes.
         """
         self._released.set()
         with suppress(CommandError, TimeoutError), Client(self._directory, ANSWER_SECONDS) as client:

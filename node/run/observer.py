@@ -171,9 +171,10 @@ class Observer:
         known = set(self._order)
         saves = [each for each in scan.checkpoints if each not in known and each.mark not in self._earlier_marks]
         saves.sort(key=lambda each: (each.saved_ns, each.path))
-        if set(scan.checkpoints) != known and not is_last:
+        if set(scan.checkpoints) != known and not is_last:  # after the last scan, no command reads the list
             self._order = ranking.ranked(scan.checkpoints, self._options.launch.hosts)
             self._publish(self._checkpoint_to_resume())
+        # The cost excludes the verification, which may wait for the agent without slowing the trainer.
         blocked_seconds = min(BLOCKED_SECONDS_MAX, time.monotonic() - began)
         cpu_seconds = time.thread_time() - cpu_began
         self._verify(scan, saves)

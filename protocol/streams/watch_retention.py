@@ -82,7 +82,7 @@ class WatchPolicy:
         ]
 
     def kept_against_guests(self) -> list[Kept]:
-        """Return the protected snapshots beyond the bound. They stay if only a guest's snapshots displace them."""
+        """Return the protected snapshots that `explain` omits in favor of a guest's. Members do not release them."""
         kept = self.explain(self._history)
         kept_keys = {each.index.key for each in kept}
         may_end = releasable(self._view, self.protected, kept)

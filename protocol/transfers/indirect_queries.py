@@ -74,7 +74,7 @@ class IndirectQueries:
                 self.ctx.send(peer, replace(query, keys=held, answer=True))
 
     def records_asked_of_us(self, query: IndirectQuery) -> list[Record]:
-        """Return the known versions in a question to this node. A node whose store is failing answers for none."""
+        """Return the known versions in a query to this node. A node whose store is failing answers for none."""
         if query.answer or query.asked != self.ctx.node or self.members.is_store_failing:
             return []
         records = [self.ctx.catalog.record(key) for key in query.keys]

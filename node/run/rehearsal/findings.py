@@ -111,20 +111,20 @@ def reaction_of(events: Sequence[Event], patience_seconds: float) -> tuple[OnSig
 
 
 def evaluate(first: Sequence[Event], second: Sequence[Event], patience_seconds: float | None) -> Findings:
-    """Evaluate both attempts. `patience_seconds` is how long the command had after a notice, if it got one.
+    """Evaluate both attempts. `patience_seconds` is how long the second had after its notice, if it got one.
 
     The findings become the rehearsal's report and its exit code.
     """
     saves = named(first, "saved")
     if not saves:
         return Findings(Result.NO_SAVE)
-    restored = next(iter(named(second, "started")), {})
+    started = next(iter(named(second, "started")), {})
     steps = [save["step"] for save in named(second, "saved") if save["step"] is not None]
     on_signal, delay = reaction_of(second, patience_seconds) if patience_seconds else (OnSignal.UNTESTED, None)
     return Findings(
         result=result_of(first, second),
-        checkpoint=restored.get("checkpoint"),
-        step=restored.get("step"),
+        checkpoint=started.get("checkpoint"),
+        step=started.get("step"),
         next_step=steps[0] if steps else None,
         save_bytes=max(save["bytes"] for save in (*saves, *named(second, "saved"))),
         first_save_seconds=max(0.0, saves[0]["saved_at"] - named(first, "started")[0]["time"]),
