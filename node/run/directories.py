@@ -69,7 +69,10 @@ def watch_names(run: str, others: Sequence[Path]) -> dict[Path, str]:
     names = {}
     for folder in others:
         rivals = [other for other in others if other != folder]
-        names[folder] = f"{run}{runs.DIRECTORY}{_unique_label(folder, rivals)}"
+        name = f"{run}{runs.DIRECTORY}{_unique_label(folder, rivals)}"
+        if name in names.values():  # labels with different numbers of components, such as `a-b` and `a/b`
+            raise _similar_names_error(folder)
+        names[folder] = name
     return names
 
 
@@ -83,8 +86,12 @@ def _unique_label(folder: Path, rivals: Sequence[Path]) -> str:
         label = _label(folder, depth)
         if all(label != _label(rival, depth) for rival in rivals):
             return label
+    raise _similar_names_error(folder)
+
+
+def _similar_names_error(folder: Path) -> CommandError:
     message = f"{folder} and another --dir have names that are too similar; rename one"
-    raise CommandError(message, EXIT_USAGE, code=Code.INVALID_NAME)
+    return CommandError(message, EXIT_USAGE, code=Code.INVALID_NAME)
 
 
 def _label(folder: Path, depth: int) -> str:

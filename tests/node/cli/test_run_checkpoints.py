@@ -20,6 +20,7 @@ from node.run.events import Events
 from node.run.inventory import Inventory
 from node.run.launcher import Launch, detect, is_local, restarts_workers
 from node.run.resume_arguments import filled, with_arguments
+from protocol.errors import Code
 
 KEYS = {"full": "fc.weight param_groups", "weights": "fc.weight", "optimizer": "weight_decay param_groups"}
 PIECES = [*"'\"\\$&|;()<>{}#`\n =", "a", "2", "$N", "${N:-2}", "torchrun ", "--nnodes ", "cd ", "&&"]
@@ -89,6 +90,13 @@ def test_directories_are_merged_and_named() -> None:
     folders = outermost([Path(each) for each in ("/p/out/logs", "/p/a/logs", "/p/out", "/p/b/logs", "/p/w b")])
     assert folders[0] == Path("/p/out")
     assert list(watch_names("r", folders[1:]).values()) == ["r/dir-a-logs", "r/dir-b-logs", "r/dir-w_b"]
+
+
+@pytest.mark.parametrize("paths", [("/p/a b", "/p/a_b"), ("/x/a-b", "/y/a/b", "/z/c/b")])
+def test_directories_that_would_share_a_name_are_refused(paths: tuple[str, ...]) -> None:
+    with pytest.raises(CommandError) as raised:
+        watch_names("r", [Path(each) for each in paths])
+    assert raised.value.code is Code.INVALID_NAME
 
 
 @pytest.mark.parametrize(
