@@ -54,12 +54,18 @@ class Follower:
         end = self._end_of_output()
         self._follow_truncation(end)
         start = max(self._position, end - KEPT_BYTES_MAX)
+        end = max(start, end)
+        overlap_bytes = min(start, MARK_BYTES)  # so that the sample of the tail comes from the same read as the content
+        head = os.pread(self._fd, MARK_BYTES, 0)
+        sampled = os.pread(self._fd, overlap_bytes + end - start, start - overlap_bytes)
+        content = sampled[overlap_bytes:]
+        if len(sampled) < overlap_bytes + end - start:
+            return 0, b""  # the file has just been truncated, which the next call notices by the old samples
         skipped_bytes = start - self._position
-        content = os.pread(self._fd, max(0, end - start), start)
-        self._position = start + len(content)
+        self._position = end
         # The next call compares these two samples with the file, to notice a truncation or a rewrite.
-        self._head = os.pread(self._fd, MARK_BYTES, 0)
-        self._tail = self._read_tail()
+        self._head = head
+        self._tail = sampled[-MARK_BYTES:]
         if self.is_stderr:
             content = _without_own_messages(content)
         return skipped_bytes, content

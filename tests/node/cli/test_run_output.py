@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import pty
 import random
@@ -113,6 +114,29 @@ def test_a_followed_file_may_be_truncated_and_a_flood_is_not_read(tmp_path: Path
             skipped_bytes, content = follower.read()
             assert (skipped_bytes, content.lstrip(b"\0")) == (0, line)
         assert follower.read() == (0, b"")
+        follower.close()
+
+
+@pytest.mark.parametrize("reads_before", range(6))
+def test_no_later_output_is_missed_if_a_file_is_truncated_while_it_is_read(tmp_path, monkeypatch, reads_before) -> None:
+    with (tmp_path / "log").open("ab", buffering=0) as log:
+        follower = Follower(log.fileno(), is_stderr=False)
+        log.write(b"old\n" * 100)
+        follower.read()
+        log.write(b"more\n")
+        pread, reads = os.pread, itertools.count()
+
+        def truncating(*arguments):
+            if next(reads) == reads_before:
+                log.truncate(0)
+            return pread(*arguments)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "pread", truncating)
+            follower.read()
+        log.truncate(0)  # in case there were fewer reads
+        log.write(b"new\n" * 200)
+        assert follower.read() == (0, b"new\n" * 200)
         follower.close()
 
 
