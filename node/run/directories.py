@@ -66,7 +66,7 @@ def further_directories(main: Path, given: Sequence[Path], hosts: int) -> tuple[
 
 def watch_names(run: str, others: Sequence[Path]) -> dict[Path, str]:
     """Name the watch of each further directory. Raises CommandError if two would get the same name."""
-    names = {}
+    names: dict[Path, str] = {}
     for folder in others:
         rivals = [other for other in others if other != folder]
         name = f"{run}{runs.DIRECTORY}{_unique_label(folder, rivals)}"
