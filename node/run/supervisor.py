@@ -188,6 +188,7 @@ class Supervisor:
                 monitor.add_child(child.pid)
             while self._code is None:
                 self._step(requested)
+            self._receive_pending_signals()  # Slurm and systemd signal the command too, and it may have exited first
             was_asked_to_stop = self.stopping or time.monotonic() < self._stop.usr1_until
             preempted = was_asked_to_stop and not self._stop.by_terminal
             self._await_orphans(requested)
@@ -213,21 +214,31 @@ class Supervisor:
         self._reap()
 
     def _receive_signals_or_sleep(self) -> None:
-        """Handle the pending signals. If none is pending, first wait briefly, while the monitors follow the writes.
+        """Handle the pending signals. If none is pending, wait briefly, while the monitors follow the writes."""
+        if self._receive_pending_signals():
+            return
+        if self._monitors:
+            self._monitors[0].wait(POLL_SECONDS, self._monitors[1:])
+        else:
+            time.sleep(POLL_SECONDS)
+
+    def _receive_pending_signals(self) -> bool:
+        """Handle the signals that have arrived, and return whether there were any.
 
         The signals are blocked and fetched here, because a handler cannot tell the terminal's Ctrl-C, which the command
         has had too, from a scheduler's signal.
         """
-        # With a timeout, CPython returns uninitialized data if Ctrl-Z suspends the process for longer than that.
-        received = signal.sigtimedwait(self._awaited, 0)
-        if received is not None:
+        has_received = bool(self._caught)
+        for _ in self._awaited:  # each can be pending once
+            # With a timeout, CPython returns uninitialized data if Ctrl-Z suspends the process for longer than that.
+            received = signal.sigtimedwait(self._awaited, 0)
+            if received is None:
+                break
+            has_received = True
             self._on_signal(received.si_signo, by_terminal=received.si_code == SI_KERNEL)
-        elif self._monitors:
-            self._monitors[0].wait(POLL_SECONDS, self._monitors[1:])
-        else:
-            time.sleep(POLL_SECONDS)
         while self._caught:
             self._on_signal(self._caught.popleft(), by_terminal=False)
+        return has_received
 
     def _on_signal(self, number: int, by_terminal: bool) -> None:
         """Forward a signal to the command, unless the terminal has sent it there already.

@@ -79,6 +79,16 @@ def test_a_signal_to_the_whole_group_reaches_the_trainer_once_and_its_save_is_aw
         assert rest(process) == [f"got {number:d}", "saved", f"ended {code} preempted"]
 
 
+# Signals the supervisor as a scheduler would, and ends before the supervisor has seen that signal.
+QUICK = "echo ready; sleep 0.12; kill -TERM $PPID; exit {}"
+
+
+@pytest.mark.parametrize("code", [0, 143])
+def test_a_command_that_exits_at_once_on_a_signal_to_the_whole_job_is_preempted(tmp_path: Path, code: int) -> None:
+    with supervised(["sh", "-c", "trap '' TERM; " + QUICK.format(code)], tmp_path / "notice") as process:
+        assert rest(process) == [f"ended {code} preempted"]
+
+
 def test_sigint_reaches_a_trainer_whose_shell_would_wait_for_it(tmp_path: Path) -> None:
     with supervised([*SHELL, *trainer("SIGINT")], tmp_path / "notice") as process:
         process.send_signal(signal.SIGINT)
