@@ -8,6 +8,7 @@ a signal to this process's group reaches it only once.
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import signal
 import subprocess
@@ -247,6 +248,8 @@ class Supervisor:
         stopped by the user or as preempted.
         """
         if by_terminal and number in (SIGINT, SIGQUIT):
+            if self._stop.by_terminal and self._code is not None:
+                self._stop_with(SIGTERM)  # the background jobs of a script ignore the terminal's signals
             self._stop.by_terminal = True
         elif number in STOPPING:
             self._stop_with(number)
@@ -367,12 +370,16 @@ class Supervisor:
         until = time.monotonic() + (ORPHANS_SECONDS if has_failed else HELPERS_SECONDS)
         if has_failed and has_time_limit:
             self._stop.number = SIGTERM
+        announce_at = time.monotonic() + HELPERS_SECONDS if self._stop.by_terminal else math.inf
         while True:
             tree = ProcessTree()
             roots = self._roots(tree)
             if not roots:
                 return
             self._signal_new_recipients(tree)
+            if time.monotonic() > announce_at:
+                self._say(f"waiting for process {roots[0]}, which the command left running; Ctrl-C sends it SIGTERM")
+                announce_at = math.inf
             if has_time_limit and time.monotonic() > until:
                 if not has_failed:
                     self._say(f"the command left process {roots[0]} running; its later writes are not protected")
