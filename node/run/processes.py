@@ -44,6 +44,14 @@ class Process:
         return bool(self.handled >> (number - 1) & 1)
 
     @property
+    def may_only_trap_exit(self) -> bool:
+        """Whether this is a shell that catches every fatal signal, as bash does to run an EXIT trap before it dies.
+
+        See `initialize_terminating_signals` in bash's sig.c. Scripts do not trap SIGVTALRM themselves.
+        """
+        return self.handles(signal.SIGVTALRM) and self.is_shell
+
+    @property
     def is_shell(self) -> bool:
         """Whether the process runs a shell, judged by its executable. False if that cannot be read."""
         with suppress(OSError):
@@ -84,9 +92,10 @@ class ProcessTree:
         process = self._by_pid.get(pid)
         if process is None or not depth:
             return []
-        if process.handles(number):
+        if process.handles(number) and not process.may_only_trap_exit:
             return [pid]
-        return [found for child in self.children(pid) for found in self.handlers(child.pid, number, depth - 1)]
+        below = [found for child in self.children(pid) for found in self.handlers(child.pid, number, depth - 1)]
+        return [pid] if process.handles(number) and not below else below
 
     def recipients(self, pid: int, number: int, depth: int = DEPTH_MAX) -> list[int]:
         """Return the processes to signal, so that the program that `pid` runs receives the signal.

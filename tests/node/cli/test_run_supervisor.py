@@ -104,6 +104,20 @@ def test_user_signals_pass_a_launcher_that_they_would_kill(tmp_path: Path) -> No
         assert rest(process) == ["got 10", "saved", "ended 0 preempted"]
 
 
+def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> None:
+    script = ["bash", "-c", 'trap "echo cleanup" EXIT; "$@"', "-"]
+    with supervised([*script, *trainer("SIGUSR1")], tmp_path / "notice") as process:
+        process.send_signal(signal.SIGUSR1)
+        assert rest(process) == ["got 10", "saved", "cleanup", "ended 0 preempted"]
+
+
+def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Path) -> None:
+    script = 'trap "echo cleanup" EXIT; trap "echo requeue; exit" USR1; echo ready; while sleep 0.05; do :; done'
+    with supervised(["bash", "-c", script], tmp_path / "notice") as process:
+        process.send_signal(signal.SIGUSR1)
+        assert rest(process) == ["requeue", "cleanup", "ended 0 preempted"]
+
+
 def test_sigusr1_becomes_the_notice_signal_if_nothing_handles_it(tmp_path: Path) -> None:
     with supervised(trainer("SIGTERM"), tmp_path / "notice") as process:
         process.send_signal(signal.SIGUSR1)
