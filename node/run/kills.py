@@ -27,7 +27,7 @@ from node.run.save_activity import SaveActivity
 from node.run.writes import WriteEvents
 from node.watch.checkpoints import is_cut_off
 from node.watch.file_sets import LOCK, FileSet
-from node.watch.unclosed import RECORD, record_unclosed
+from node.watch.unclosed import RECORD, UnclosedFiles, record_unclosed
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import ASIDE
 
@@ -134,6 +134,7 @@ class KillMonitor:
         self._next_read_at = 0.0
         self._saw_kill = False  # of any process of the command
         self._has_recorded = False
+        self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and were all killed
 
     def add_child(self, pid: int) -> None:
         """Track the command's first process, so that its death is noticed even before the first survey."""
@@ -192,14 +193,15 @@ class KillMonitor:
         """Complete the record of unclosed files once the command has ended.
 
         After a failure, files whose format shows that they are cut off are added. After a success the record is
-        deleted, because the command has dealt with its killed processes.
+        deleted, because the command has dealt with its killed processes. It stays while a killed writer's save is still
+        unfinished, because a script such as `python train.py | tee log` succeeds whatever happens to the trainer.
         """
         self._record_killed_writes(list(self._processes))
         self._events.close()
         if not succeeded:  # an exception or a handler's exit closes a file in the middle of a save
             cut_off = [path for path in self._files.closed_ns if is_cut_off(Path(self._root, path))]
             self._record_unclosed(cut_off)
-        elif self._has_recorded:
+        elif self._has_recorded and self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
             with suppress(OSError):
                 os.unlink(f"{self._root}/{RECORD}")
                 os.rmdir(f"{self._root}/{ASIDE}")
@@ -278,8 +280,11 @@ class KillMonitor:
         unclosed = []
         for path, write in self._read_closes().items():
             possible_writers = write.writers & self._processes.keys() if write.writers else self._processes
-            if any(self._was_killed_during(pid, write) for pid in possible_writers):
+            killed = {pid for pid in possible_writers if self._was_killed_during(pid, write)}
+            if killed:
                 unclosed.append(path)
+            if killed and killed == write.writers and self.activity.checkpoint_of(path):
+                self._killed_saves.add(path)
         for pid in exited:
             status = self._exit_status(pid)
             self._saw_kill |= os.WIFSIGNALED(status)
@@ -341,7 +346,8 @@ def _is_usable_without_close(root: str, path: str) -> bool:
     if is_text_log or _is_json(start):
         return True
     first_line, newline, _ = start.partition(b"\n")
-    return bool(newline) and _is_json(first_line)  # one row per line
+    is_text = b"\0" not in start  # binary weights may follow a line of hyperparameters
+    return is_text and bool(newline) and _is_json(first_line)  # one row per line
 
 
 def _is_json(content: bytes) -> bool:

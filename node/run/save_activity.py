@@ -41,7 +41,7 @@ class SaveActivity:
         The supervisor uses these records to delay the notice signal, which would otherwise cut a save off.
         """
         if path not in self._open_files:
-            self._open_files[path] = self._checkpoint_of(path)
+            self._open_files[path] = self.checkpoint_of(path)
         checkpoint = self._open_files.pop(path) if is_close else self._open_files[path]
         if len(self._open_files) > PATHS_MAX:
             oldest = next(iter(self._open_files))
@@ -84,7 +84,7 @@ class SaveActivity:
         self._completed = None
         self._has_begun_next_save = False
 
-    def _checkpoint_of(self, path: str) -> str:
+    def checkpoint_of(self, path: str) -> str:
         """Return the checkpoint that a file belongs to, judged by names alone: a directory, the file itself, or "".
 
         Only writes to a checkpoint delay the notice signal. The content cannot decide, because the file is still being

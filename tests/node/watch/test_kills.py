@@ -67,6 +67,18 @@ CASES = {
         ["sh", "-c", '"$@"; sleep 0.1', "sh", *python("f = begin('a'); time.sleep(0.3); die()")],
         set(),
     ),
+    "a save killed in a pipeline that succeeds": (
+        ["sh", "-c", '"$@" | cat', "sh", *python("f = begin('model.ckpt'); time.sleep(1); die()")],
+        {"model.ckpt"},
+    ),
+    "a save that a killed worker had only inherited": (
+        python(
+            "f = begin('model.ckpt'); worker = os.fork() or time.sleep(60)\n"
+            "time.sleep(0.5); f.close(); os.kill(worker, 9); time.sleep(0.3)"
+        ),
+        set(),
+    ),
+    "binary after a line of JSON": (python("f = begin('a', b'{}\\n\\0\\1'); die()"), {"a"}),
 }
 
 
