@@ -41,15 +41,17 @@ def main_of_new_run(given: Sequence[Path], hosts: int) -> Path:
 def main_of_known_run(given: Sequence[Path], stored: str, has_others: bool) -> Path:
     """Choose the `--dir` into which the snapshots of the path `stored` are restored. It may be another machine's path.
 
-    The same path wins. Otherwise `has_others` says that the run has snapshots of further directories, so its main one
-    was the first. Without those, an older release may have written the run, and that stored only the last directory.
+    The same path wins, and then the only directory with the same name. Otherwise `has_others` says that the run has
+    snapshots of further directories, so its main one was the first. Without those, an older release may have written
+    the run, and that stored only the last directory.
     """
     for folder in given:
         if shortened(str(folder)) == stored:
             return folder
-    if has_others:
-        return outermost(given)[0]
     same_name = [folder for folder in given if folder.name == Path(stored).name]
+    if has_others:
+        candidates = [folder for folder in outermost(given) if folder in same_name]
+        return candidates[0] if len(candidates) == 1 else outermost(given)[0]
     if same_name:
         return same_name[-1]
     last_first = given[::-1]
@@ -121,9 +123,14 @@ class DirectoryLocks:
         self._removed = folder
 
     def lock_if_recreated(self) -> None:
-        """Lock the directory that was removed for the command, once the command has created it."""
-        if self._removed is not None and _reopen(self._removed, self._descriptors[self._removed]):
-            self._removed = None
+        """Lock each directory that was removed for the command or by it, once the command has created it again.
+
+        `deleted` would otherwise judge the earlier directory, and report the new one as deleted if it is moved.
+        """
+        for folder, descriptor in self._descriptors.items():
+            is_removed = folder == self._removed or _is_unlinked(descriptor)
+            if is_removed and _reopen(folder, descriptor) and folder == self._removed:
+                self._removed = None
 
     def deleted(self) -> list[Path]:
         """Return the locked directories that have been deleted since. One that was moved does not count."""
@@ -156,11 +163,16 @@ def _was_deleted(folder: Path, descriptor: int) -> bool:
     if os.path.lexists(folder):
         return False
     try:
-        if os.fstat(descriptor).st_nlink == 0:
-            return True
-        return os.readlink(f"/proc/self/fd/{descriptor}").endswith(" (deleted)")
+        return os.fstat(descriptor).st_nlink == 0 or _is_unlinked(descriptor)
     except OSError as error:
         return error.errno in (errno.ESTALE, errno.ENOENT)
+
+
+def _is_unlinked(descriptor: int) -> bool:
+    """Whether this machine has deleted an open directory (proc_pid_fd(5)). A stalled file server cannot block this."""
+    with suppress(OSError):
+        return os.readlink(f"/proc/self/fd/{descriptor}").endswith(" (deleted)")
+    return False
 
 
 def _reopen(folder: Path, descriptor: int) -> bool:

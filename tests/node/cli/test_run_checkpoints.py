@@ -6,7 +6,7 @@ import os
 import shlex
 import subprocess
 import zipfile
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -15,7 +15,14 @@ from hypothesis import strategies as st
 
 from node.ipc.errors import CommandError
 from node.run import coverage, ranking, shell
-from node.run.directories import further_directories, main_of_known_run, main_of_new_run, outermost, watch_names
+from node.run.directories import (
+    DirectoryLocks,
+    further_directories,
+    main_of_known_run,
+    main_of_new_run,
+    outermost,
+    watch_names,
+)
 from node.run.events import Events
 from node.run.inventory import Inventory
 from node.run.launcher import Launch, detect, is_local, restarts_workers
@@ -107,6 +114,7 @@ def test_directories_that_would_share_a_name_are_refused(paths: tuple[str, ...])
         ("/p/a /p/b", "/q/a", False, "/p/a /p/b"),
         ("/p/a /p/job2", "/p/job1", False, "/p/job2 /p/a"),
         ("/p/job2 /p/b", "/p/job1", True, "/p/job2 /p/b"),
+        ("/p/logs /p/ckpt /p/samples", "/q/ckpt", True, "/p/ckpt /p/logs /p/samples"),
         ("/p/a /p/a/ckpt", "/p/a/ckpt", False, "/p/a/ckpt"),
         ("/p/job2 /p/job2/ckpt", "/p/job1", False, "/p/job2"),
     ],
@@ -115,6 +123,23 @@ def test_a_run_keeps_its_main_directory(line: str, stored: str, has_others: bool
     given = [Path(each) for each in line.split()]
     main = main_of_known_run(given, stored, has_others)
     assert " ".join(map(str, (main, *further_directories(main, given, hosts=1)))) == expected
+
+
+def test_a_directory_that_the_command_recreates_stays_locked_and_is_not_deleted_by_a_move(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    out.mkdir()
+    with ExitStack() as cleanup:
+        locks = DirectoryLocks(cleanup)
+        locks.acquire([out])
+        out.rmdir()
+        locks.lock_if_recreated()
+        assert locks.deleted() == [out]
+        out.mkdir()
+        locks.lock_if_recreated()
+        with pytest.raises(CommandError, match="another `spore run`"):
+            DirectoryLocks(cleanup).acquire([out])
+        out.rename(tmp_path / "done")
+        assert locks.deleted() == []
 
 
 def test_several_hosts_protect_the_last_directory() -> None:
