@@ -66,12 +66,15 @@ class Flush:
             sent_before = sent_bytes
             sent_bytes = self.ask("status")["sent_bytes"]
             is_uploading = sent_bytes - sent_before > PROGRESS_BYTES
-            if is_uploading and self.lease.notice is None:
+            # No process is left to complete a checkpoint, whereas another host may still be storing its share.
+            is_hopeless = why.code is Code.CHECKPOINT_INCOMPLETE and snapshot["durable"] and not self.has_other_hosts
+            only_incomplete = all(row_code(row, Code.IN_PROGRESS) is why.code for row in snapshot["pending"])
+            is_others_upload = is_hopeless and only_incomplete  # the agent counts the bytes of all its runs
+            if is_uploading and not is_others_upload and self.lease.notice is None:
                 give_up_at = time.monotonic() + self.patience_seconds
             elif time.monotonic() - began >= seconds_left:
                 return why
-            elif why.code is Code.CHECKPOINT_INCOMPLETE and snapshot["durable"] and not self.has_other_hosts:
-                # No process is left to complete it, whereas another host may still be storing its share.
+            elif is_hopeless:
                 give_up_at = min(give_up_at, time.monotonic() + STEP_SECONDS)
 
     def _notice_seconds_left(self) -> float:
