@@ -13,7 +13,8 @@ from node.ingest.checkpoints.formats import DamagedError, opened
 
 PICKLE_BYTES_MAX = 16 << 20  # it has the keys but not the tensors, and takes about 100 bytes per tensor
 
-_OPTIMIZER_KEY = b"param_groups"  # torch/optim/optimizer.py, Optimizer.state_dict
+# Optimizer.state_dict in torch/optim/optimizer.py, and the state of each parameter in adam.py and sgd.py.
+_OPTIMIZER_KEY = re.compile(rb"param_groups|exp_avg|momentum_buffer")
 _MODEL_KEY = re.compile(rb"\.weight|\.bias|model")
 _OPTIMIZER_FILE = re.compile(r"optim|^global_step")  # DeepSpeed keeps it in a directory of that name
 
@@ -56,4 +57,4 @@ def _of_file(path: Path) -> Contents:
     is_truncated = len(keys) == PICKLE_BYTES_MAX  # the optimizer's key may come later
     if is_truncated or not _MODEL_KEY.search(keys):
         return Contents.UNKNOWN
-    return Contents.FULL if _OPTIMIZER_KEY in keys else Contents.WEIGHTS
+    return Contents.FULL if _OPTIMIZER_KEY.search(keys) else Contents.WEIGHTS

@@ -77,14 +77,17 @@ def _prefer_optimizer_state(order: list[Checkpoint], hosts: int) -> list[Checkpo
 def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> bool:
     """Whether the command can resume from `other` instead of from a newer checkpoint that has only `weights`.
 
-    A base model does not qualify. Nor does a directory that differs only in a number, as `stage1` does from `stage2`.
+    A base model does not qualify. Nor does an earlier phase: a directory that differs only in a number, as `stage1`
+    does from `stage2`, or one that had reached a higher step under the same file name.
     """
     if other.contents is not Contents.FULL or is_input(other.path):
         return False
-    weights_folder = series_key(weights.path).rpartition("/")[0]
-    other_folder = series_key(other.path).rpartition("/")[0]
+    weights_folder, _, weights_name = series_key(weights.path).rpartition("/")
+    other_folder, _, other_name = series_key(other.path).rpartition("/")
     if weights_folder == other_folder:
         return True
+    if weights_name == other_name and (other.step or 0) > (weights.step or 0):
+        return False
     differ_only_in_numbers = _DIGITS.sub("", weights_folder) == _DIGITS.sub("", other_folder)
     return not differ_only_in_numbers
 

@@ -65,6 +65,28 @@ def test_the_choice_of_a_checkpoint(tmp_path: Path, files: str, globs: list[str]
     assert (order[0].path if order else None) == expected
 
 
+@pytest.mark.parametrize(
+    ("older", "newer", "newer_keys", "is_newer_chosen"),
+    [
+        ("step100.pt", "step200.pt", b"", False),
+        ("step100.pt", "step9000.pt", b"exp_avg", True),
+        ("full/step100.pt", "weights/step200.pt", b"", False),
+        ("full/step5000.pt", "weights/epoch3.pt", b"", False),
+        ("pretrain/step5000.pt", "finetune/step200.pt", b"", True),
+    ],
+)
+def test_an_older_checkpoint_with_optimizer_state_wins_within_one_training(
+    tmp_path: Path, older: str, newer: str, newer_keys: bytes, is_newer_chosen: bool
+) -> None:
+    for seconds, (path, keys) in enumerate([(older, b"param_groups"), (newer, newer_keys)]):
+        (tmp_path / path).parent.mkdir(exist_ok=True)
+        with zipfile.ZipFile(tmp_path / path, "w") as archive:
+            archive.writestr("a/data.pkl", b"fc.weight " + keys)
+        os.utime(tmp_path / path, (10**9 + 1_000 * seconds,) * 2)
+    first = ranking.ranked(Inventory([tmp_path]).scan().checkpoints)[0]
+    assert first.path == (newer if is_newer_chosen else older)
+
+
 def test_a_glob_selects_no_file_that_is_open_or_cut_off(tmp_path: Path) -> None:
     save(tmp_path, "1.dump:full 2.dump:full")
     os.truncate(tmp_path / "2.dump", 40)
