@@ -168,7 +168,7 @@ class Scanner:
         status = os.fstat(fd)
         old = self._listing.get(folder)
         is_mount_point = status.st_dev != os.stat("..", dir_fd=fd).st_dev
-        was_mount_point = old is not None and old.stamp == MOUNT_POINT
+        was_mount_point = old is not None and old.type == "d" and old.stamp == MOUNT_POINT  # a file's is OUTDATED
         if was_mount_point and not is_mount_point and self._listing.folders[folder] and not os.listdir(fd):
             raise _UnmountedError
         stamp = MOUNT_POINT if is_mount_point else NO_STAMP

@@ -19,6 +19,7 @@ import pytest
 from node.watch import content
 from node.watch.change_reader import ChangeReader, OutOfTime
 from node.watch.checkpoints import checkpoints_in
+from node.watch.scan import OUTDATED
 from protocol.effects import PrivateCopy, Referenced
 from protocol.errors import Code
 from storage.snapshots.packs import FAN_IN, PACKED_BYTES_MAX
@@ -273,6 +274,16 @@ def test_an_unmounted_subdirectory_keeps_its_files(watched: Watched) -> None:
     path.unlink()
     assert watched.snapshot().pending["volume"].code is Code.STORE_UNAVAILABLE
     assert watched.paths() == {"volume/a"}
+
+
+def test_an_outdated_file_may_become_a_directory(watched: Watched) -> None:
+    path = write(watched.top / "stdout")
+    watched.snapshot()
+    watched.listing.put(watched.listing.get("stdout")._replace(stamp=OUTDATED))
+    path.unlink()
+    write(path / "rank0")
+    assert not watched.snapshot().pending
+    assert watched.paths() == {"stdout/rank0"}
 
 
 def test_lost_parts_are_stored_again_and_hold_back_a_snapshot_that_would_lack_them(
