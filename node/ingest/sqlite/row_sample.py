@@ -123,10 +123,21 @@ class _Table:
                 yield self._blob_prefix(name, rowid)
 
     def _blob_prefix(self, column: str, rowid: int | None) -> bytes | None:
-        """Read the beginning of a blob without loading the rest. SQLite needs a rowid for that, so None without one."""
+        """Read the beginning of a blob, if possible without loading the rest. None if the row has no rowid.
+
+        `blobopen` fails for a rowid beyond 32 bits in Python 3.11.2, and for some tables with generated columns.
+        `substr` then returns the same bytes, but SQLite loads the whole blob for it.
+        """
         if rowid is None:
             return None
-        with self.connection.blobopen(_unquoted(self.name), _unquoted(column), rowid, readonly=True) as blob:
+        try:
+            blob = self.connection.blobopen(_unquoted(self.name), _unquoted(column), rowid, readonly=True)
+        except (OverflowError, sqlite3.OperationalError):
+            statement = f"SELECT substr({column}, 1, ?) FROM {self.name} WHERE {self.rowid} = ?"  # noqa: S608
+            row = self.connection.execute(statement, (VALUE_BYTES_MAX, rowid)).fetchone()
+            prefix: bytes | None = row[0] if row else None  # a checkpoint of a live file may have removed the row
+            return prefix
+        with blob:
             return blob.read(VALUE_BYTES_MAX)
 
     def has_rowid(self, comparison: str, rowid: int) -> bool:

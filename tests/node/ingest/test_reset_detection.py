@@ -117,6 +117,26 @@ def test_long_blobs_are_distinguished_without_reading_them_whole(tmp_path: Path)
     assert not continues(changed(made(tmp_path / "b"), *[checkpoint] * 3), noted)
 
 
+@pytest.mark.parametrize(
+    ("table", "rowid"),
+    [
+        (TABLE, 2**31),
+        (TABLE, -(2**31) - 1),
+        ("CREATE TABLE games(n INTEGER PRIMARY KEY, next AS (n + 1), moves BLOB)", 1),
+    ],
+)
+def test_a_long_blob_that_cannot_be_opened_has_the_same_hash(tmp_path: Path, table: str, rowid: int) -> None:
+    moves = Random(1).randbytes(70_000)
+    insert = f"INSERT INTO games(n, moves) VALUES ({rowid}, x'{moves.hex()}')"
+    noted = sample(made(tmp_path / "a", table, insert))
+    assert noted is not None
+    assert continues(tmp_path / "a", noted)
+    # This table has the same values at rowid 1, where `blobopen` works.
+    ordinary = sample(made(tmp_path / "b", "CREATE TABLE games(n, moves BLOB)", insert))
+    assert ordinary is not None
+    assert noted.rows == ((rowid, ordinary.rows[0][1]),)
+
+
 NAMES = st.text(st.characters(exclude_characters="\0", exclude_categories=("Cs",)), min_size=1, max_size=12).filter(
     lambda name: not name.lower().startswith("sqlite_")
 )
