@@ -24,6 +24,7 @@ from node.watch.paths import name_of
 from node.watch.scan import NO_STAMP, stamp_of
 from node.watch.settings import Settings
 from protocol.steps import step_of
+from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes, protect_pages
 from storage.blobstore.outside import OutsideFile
@@ -188,7 +189,8 @@ class FileStore:
         ranges = content.data_ranges(fd, status) if end == status.st_size else content.first_bytes(end)
         is_recent_log = is_log(path) and time.time_ns() - status.st_mtime_ns < RECENT_NS
         may_be_written = file.has_writer or is_recent_log or path in self._pacing.next_copy_at
-        if end <= self._parts.packed_bytes_max or ranges != [(0, status.st_size)] or may_be_written:
+        is_linkable = abs(status.st_mtime_ns) <= TIME_NS_MAX  # the manifest records the exact mtime of a link
+        if end <= self._parts.packed_bytes_max or ranges != [(0, status.st_size)] or may_be_written or not is_linkable:
             return content.store(self._parts, fd, path, status.st_mode, ranges, end)
         return self._store_large_file(file, replaces_entry)
 

@@ -14,6 +14,7 @@ from node.watch.access import Access
 from node.watch.exclusions import Scope, exclusion, scope_in
 from node.watch.paths import parent_of
 from protocol.errors import Code, Reason, code_of
+from storage.archive.tree import clamp_time_ns
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import SIDECARS, SQLITE_LOGS
 from storage.snapshots.entries import Entry, path_problem
@@ -172,7 +173,7 @@ class Scanner:
         if was_mount_point and not is_mount_point and self._listing.folders[folder] and not os.listdir(fd):
             raise _UnmountedError
         stamp = MOUNT_POINT if is_mount_point else NO_STAMP
-        entry = Entry(folder, stamp, "d", stat.S_IMODE(status.st_mode), status.st_mtime_ns)
+        entry = Entry(folder, stamp, "d", stat.S_IMODE(status.st_mode), clamp_time_ns(status.st_mtime_ns))
         return None if entry == old else entry
 
     def _compare(self, folder: str, fd: int, found: FolderChanges, changes: Changes) -> list[str]:

@@ -33,6 +33,7 @@ from node.watch.unclosed import UnclosedFiles
 from node.watch.update import Update
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.steps import newest_of
+from storage.archive.tree import clamp_time_ns
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
 
@@ -254,7 +255,7 @@ class Snapshotter:
         mode = stat.S_IMODE(status.st_mode)
         self.listing.changed |= index.mode != mode
         index.mode = mode
-        index.mtime_ns = status.st_mtime_ns
+        index.mtime_ns = clamp_time_ns(status.st_mtime_ns)
         self._mark_unclosed(unclosed)
         listed_checkpoints = {path: index.checkpoints[path] for path in self._listed(index.checkpoints)}
         index.checkpoints = _most_recent(listed_checkpoints)
@@ -274,7 +275,7 @@ class Snapshotter:
         index = self.listing.index
         for path, mtime_ns in unclosed.mtimes_ns.items():
             entry = self.listing.get(path)
-            if entry is None or (entry.stamp != NO_STAMP and entry.mtime_ns != mtime_ns):
+            if entry is None or (entry.stamp != NO_STAMP and entry.mtime_ns != clamp_time_ns(mtime_ns)):
                 continue
             self._update.defer(path, UNCLOSED, 10.0)
             self.listing.changed |= path not in index.incomplete

@@ -21,6 +21,7 @@ from node.watch.scan import Changes
 from node.watch.settings import Settings
 from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
 from node.watch.update import Update
+from storage.archive.tree import clamp_time_ns
 from storage.snapshots.listing import Listing
 
 LINKS_MAX = 100  # named to the user
@@ -228,8 +229,9 @@ class Staging:
             return
         if checkpoint.state is CheckpointState.WHOLE:
             listing.changed |= path in index.incomplete
-            self.update.saved |= index.checkpoints.get(path) != checkpoint.saved_ns
-            index.checkpoints[path] = checkpoint.saved_ns
+            saved_ns = clamp_time_ns(checkpoint.saved_ns)
+            self.update.saved |= index.checkpoints.get(path) != saved_ns
+            index.checkpoints[path] = saved_ns
             index.incomplete.discard(path)
         else:
             listing.changed |= path not in index.incomplete

@@ -32,6 +32,7 @@ from storage.portable.scan import Scanned, in_archive_order, resolve_links, scan
 WRITABLE = 0o700  # added to the mode of new directories, so that the agent can fill them
 COPIED_BYTES = 1 << 20  # the kernel copies files from this size up, sharing extents if it can
 READ_BYTES = 1 << 20  # read-ahead for small files
+TIME_NS_MAX = (1 << 63) - 1  # in the year 2262; times are stored as signed 64-bit integers
 
 _AS_IS = ("utf-8", "surrogateescape")
 
@@ -89,6 +90,11 @@ class Tree:
         return int.from_bytes(hasher.digest()[:8], "big") >> 1
 
 
+def clamp_time_ns(time_ns: int) -> int:
+    """Return the nearest time that can be stored. A file system may have times before 1678 and after 2262."""
+    return max(-TIME_NS_MAX, min(time_ns, TIME_NS_MAX))
+
+
 def read_tree(folder: str | Path) -> Tree:
     """Scan a directory recursively, skipping files that are deleted meanwhile. Raises OSError."""
     top = os.fspath(folder).rstrip("/")
@@ -116,8 +122,9 @@ def _tree(
     found: list[Scanned], mode: int, device: int, left_out: dict[str, str], linked: dict[str, LinkTarget]
 ) -> Tree:
     found = in_archive_order(found, linked)
-    stamps = array("Q", (each[1] for each in found)), array("q", (each[2] for each in found))
-    return Tree(Listing(tuple(each[0] for each in found), mode), *stamps, device, left_out, linked)
+    inodes = array("Q", (each[1] for each in found))
+    mtimes_ns = array("q", (clamp_time_ns(each[2]) for each in found))
+    return Tree(Listing(tuple(each[0] for each in found), mode), inodes, mtimes_ns, device, left_out, linked)
 
 
 def make_tree(files: FileLayer, source: Source, layout: Layout, folder: Path, mtime_ns: int) -> Tree:

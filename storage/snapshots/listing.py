@@ -13,7 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from storage.snapshots.entries import HOLE, Entry, InvalidSnapshotError, decode, encode, line_of, parse
+from storage.archive.tree import clamp_time_ns
+from storage.snapshots.entries import HOLE, NUMBER_MAX, Entry, InvalidSnapshotError, decode, encode, line_of, parse
 from storage.snapshots.index import Index, Part
 from storage.snapshots.packs import footprint
 
@@ -95,6 +96,8 @@ class Listing:
 
     def put(self, entry: Entry) -> None:
         """Add or replace an entry. Raises KeyError unless its parent is a directory."""
+        if abs(entry.mtime_ns) > NUMBER_MAX:  # a restore would refuse the whole listing
+            entry = entry._replace(mtime_ns=clamp_time_ns(entry.mtime_ns))
         folder, _, name = entry.path.rpartition("/")
         rows = self.folders[folder]
         old = decode(entry.path, rows[name]) if name in rows else None

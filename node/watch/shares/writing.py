@@ -32,7 +32,7 @@ from protocol.shares.records import Job, Share
 from protocol.steps import step_of
 from protocol.streams.sharing import SMALL_BYTES, ShareWriter
 from protocol.values import Record
-from storage.archive.tree import Tree
+from storage.archive.tree import TIME_NS_MAX, Tree
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.outside import OutsideFile
 from storage.blobstore.safe_paths import signature_of
@@ -144,7 +144,8 @@ class ShareUpload:
         self._current_file = member.path  # `_add` decides by this name whether other hosts may have the same file
         is_log = is_log_in_checkpoint(member.path)
         is_packed = may_pack and size <= self._parts.packed_bytes_max
-        if size <= SMALL_BYTES or is_packed or is_log:
+        is_linkable = abs(status.st_mtime_ns) <= TIME_NS_MAX  # the manifest records the exact mtime of a link
+        if size <= SMALL_BYTES or is_packed or is_log or not is_linkable:
             text, extents = self._store(member._replace(size=size), blocks(fd, 0, size), may_pack)
         else:
             # A hard link does not protect a file from a trainer that saves into the same directory again.

@@ -63,6 +63,21 @@ def test_links_modes_times_holes_and_odd_names_survive(watched: Watched, tmp_pat
         assert pack.extractfile("read-only/old").read() == b"1969"
 
 
+@pytest.mark.parametrize("name", ["", "data", "data/small", "data/large", "link", "last.pt", "step-5/state.dat"])
+def test_a_time_beyond_64_bits_is_clamped(watched: Watched, tmp_path: Path, name: str) -> None:
+    for path in ("data/small", "last.pt", "step-5/state.dat"):
+        write(watched.top / path)
+    write(watched.top / "data/large", os.urandom(LARGE))
+    (watched.top / "link").symlink_to("data")
+    os.utime(watched.top / name, (1e10, 1e10), follow_symlinks=False)
+    assert not watched.snapshot().pending
+    places = [part.source.place for part in watched.added if isinstance(part.source, Referenced)]
+    assert all(place.mtime_ns < 1 << 63 for place in places)
+    assert not watched.snapshotter.scanner.scan({"": True}).folders
+    watched.restore(tmp_path / "back")
+    assert contents(tmp_path / "back").keys() == contents(watched.top).keys()
+
+
 def test_exclusions_and_their_changes(watched: Watched) -> None:
     top = watched.top
     hidden = (".git/HEAD", "src/__pycache__/a.pyc", "myenv/pyvenv.cfg", ".env", "keys/id_rsa", "sub/a.tmp", "big/x")
