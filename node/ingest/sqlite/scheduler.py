@@ -119,8 +119,10 @@ class SnapshotScheduler:
         database.unoffered = None if self._ingestor.live.is_enabled() else found
 
     def gone(self, path: str) -> None:
-        """Stop taking snapshots of a database that was deleted. Its versions stay."""
-        self._databases.pop(path, None)
+        """Stop taking snapshots of a deleted database, or of all below a deleted directory. Their versions stay."""
+        for watched in list(self._databases):
+            if watched == path or watched.startswith(f"{path}/"):
+                del self._databases[watched]
 
     # --- requests of the streams ---
 

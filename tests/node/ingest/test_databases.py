@@ -156,6 +156,26 @@ def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, mo
         node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
 
 
+def test_a_database_is_forgotten_when_its_directory_is_moved(node: Node) -> None:
+    """Its snapshots would fail for ever, and the node would never be safe."""
+    moved = node.root / "runs/run1"
+    moved.mkdir()
+    (node.root / "runs/run10").mkdir()
+
+    def is_watched_at_its_new_path_only() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if moved.exists():
+            moved.rename(node.root / "runs/run2")
+        assert "runs/run10/study" in databases
+        return "runs/run2/study" in databases and "runs/run1/study" not in databases
+
+    with writing(moved / "study", "wal") as writer, writing(node.root / "runs/run10/study", "wal") as neighbor:
+        writer.tell("play")
+        neighbor.tell("play")
+        node.live("run/runs/run1/study", "run/runs/run10/study", until_then=is_watched_at_its_new_path_only)
+
+
 def test_no_snapshot_begins_while_all_threads_have_slow_databases() -> None:
     """A database that was started as a quick one turns slow as soon as its copy has taken long."""
     slow = [Database("game", f"{number}.db", True, failures=Failures(was_locked=True)) for number in range(5)]
