@@ -9,8 +9,8 @@ from node.run import flush
 from node.run.supervisor import Ending
 from protocol.errors import Code
 
-INCOMPLETE = {"path": "checkpoint-5", "why": "lacks a file", "code": Code.CHECKPOINT_INCOMPLETE.value}
-QUEUED = {"path": "samples.bin", "why": "waits for the next snapshot", "code": Code.QUEUED.value}
+INCOMPLETE = {"path": "checkpoint-5", "why": "lacks a file", "why_code": Code.CHECKPOINT_INCOMPLETE.value}
+QUEUED = {"path": "samples.bin", "why": "waits for the next snapshot", "why_code": Code.QUEUED.value}
 UPLOAD_SECONDS = 1_000
 
 
