@@ -351,7 +351,8 @@ class Follower:
         sampled = next((index for index in earlier if text_in(index.meta, NOTE)), None)
         parent = self._choose_parent(earlier, has_sample=sampled is not None)
         self.head = parent
-        self._resets.resume(parent, sampled)
+        if not self.is_log:
+            self._resets.resume(parent, sampled)
         self._writer = self._shared.streams.open(self.name, parent)
         segments = view.whole(parent) if parent else None
         digests = [record.digest for record in segments or ()]
@@ -506,10 +507,11 @@ class Follower:
         A log has no rows, and the scheduler checks the whole versions of a small database. After a reset, pruning would
         drop the only snapshots with the old rows, so the check keeps one under a new name.
         """
-        if tracker.was_replaced():
-            self._resets.note_replacement(self.head)
-        if self.is_log or not self.whole.is_large:
-            self._resets.dismiss_replacement()
+        if self.is_log:
+            return ()
+        self._resets.note_changes(tracker, self.head)
+        if not self.whole.is_large:
+            self._resets.dismiss_candidates()
             return ()
         return await self._resets.check_if_due(tracker, self._shared.quick, began)
 

@@ -1,11 +1,16 @@
 """Detects that a streamed database was recreated, and keeps its last snapshot as the stream `NAME~<its time>`.
 
 Retention drops old snapshots because newer ones have their rows, which is false after such a reset.
+
+A check shows only that a reset happened at some time since the rows were sampled. The snapshot before each sign of a
+reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
+the sampled snapshot is kept as well. The copies share their segments.
 """
 
 from __future__ import annotations
 
 from concurrent.futures import Executor
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from node.ingest.sqlite.reset_detection import ResetCheck, label_of
@@ -33,6 +38,17 @@ class _Preserved(NamedTuple):
     copy: Record  # the same content under a new name
 
 
+@dataclass(slots=True)
+class _Candidates:
+    """The snapshots that await a check. The first sign of each type counts, because it follows the original rows."""
+
+    before_replacement: Record | None = None  # another file may have taken the path
+    before_rewrite: Record | None = None  # a full scan or a new schema followed, so the file may have been reset
+
+    def snapshots(self) -> list[Record]:
+        return [index for index in (self.before_replacement, self.before_rewrite) if index is not None]
+
+
 class ResetGuard:
     """Checks one database for resets, and names the snapshots that pruning must spare. Runs on the event loop."""
 
@@ -41,26 +57,29 @@ class ResetGuard:
         self._name = name
         self._path = path
         self._sampled: Record | None = None  # the newest snapshot with a sample of the database's rows
-        self._before_replacement: Record | None = None  # the last snapshot before the file may have been replaced
+        self._candidates = _Candidates()
+        self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
 
     def resume(self, parent: Record | None, sampled: Record | None) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it."""
         self._sampled = sampled
-        self.note_replacement(parent)
+        self._candidates.before_replacement = self._candidates.before_replacement or parent
 
-    def note_replacement(self, head: Record | None) -> None:
-        """Keep the newest snapshot of a file that may have been replaced, until a check has decided.
+    def note_changes(self, tracker: Tracker, head: Record | None) -> None:
+        """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
+        candidates = self._candidates
+        if tracker.was_replaced():
+            candidates.before_replacement = candidates.before_replacement or head
+        has_new_schema = tracker.has_new_schema()
+        if has_new_schema or tracker.scan_seconds is not None:
+            candidates.before_rewrite = candidates.before_rewrite or head
+        self._awaits_checkpoint |= has_new_schema
 
-        An earlier snapshot that still awaits its check takes precedence, because that one has the original rows.
-        """
-        if self._before_replacement is None:
-            self._before_replacement = head
-
-    def dismiss_replacement(self) -> None:
-        """Stop keeping the snapshot before a replacement, for a file whose stream needs no checks."""
-        self._before_replacement = None
+    def dismiss_candidates(self) -> None:
+        """Stop keeping the candidates, for a file whose stream needs no checks."""
+        self._candidates = _Candidates()
 
     def note_commit(self, index: Record) -> None:
         """Make a new snapshot the one that the next check compares with, if it has a row sample."""
@@ -74,15 +93,13 @@ class ResetGuard:
     def snapshots_to_keep(self) -> list[Record]:
         """Return the snapshots that may have the only copy of rows from before a reset.
 
-        These are the ones whose copy under a new name is not durable yet, and the one that awaits a check. The pruner
+        These are the ones whose copy under a new name is not durable yet, and those that await a check. The pruner
         spares them all, because its rules assume that newer snapshots have the rows of older ones.
         """
         view = self._context.core.streams
         self._preserved = [each for each in self._preserved if live_retention.awaits_copy(view, each.copy)]
-        snapshots = [each.original for each in self._preserved]
-        if self._before_replacement is not None:
-            snapshots.append(self._before_replacement)
-        return snapshots
+        originals = [each.original for each in self._preserved]
+        return originals + self._candidates.snapshots()
 
     async def check_if_due(self, tracker: Tracker, threads: Executor, now: float) -> Meta:
         """Check whether the database was recreated, and if so keep its old content under a new name.
@@ -90,39 +107,52 @@ class ResetGuard:
         Returns the new row sample for the next snapshot's record. Returns nothing if no check was due or possible, or
         if the old content could not be kept: the next check must then compare with the old sample again.
         """
+        loop = self._context.loop
+        if self._awaits_checkpoint and await loop.run_in_executor(threads, tracker.is_schema_checkpointed):
+            self._awaits_checkpoint = False
+            self.check_soon()
         if now < self._check_due_at:
             return ()
         detector = self._context.ingestor.databases.reset_detector(self._path)
         sampled = self._sampled
-        check = await self._context.loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
+        check = await loop.run_in_executor(threads, tracker.check_reset, detector, sampled)
         self._check_due_at = now + _seconds_until_next_check(check)
         if check is None:
             return ()
         if check.apart and sampled is not None:  # the database lacks the sampled rows
-            was_preserved = await self._preserve(self._best_before_reset(sampled))
-            if not was_preserved:
+            were_preserved = await self._preserve_all([sampled, *self._still_kept(self._candidates)])
+            if not were_preserved:
                 return ()
-        self._before_replacement = None
+        elif self._awaits_checkpoint:  # the check may have found the rows of a dropped table
+            self._candidates.before_replacement = None
+            return check.note
+        self._candidates = _Candidates()
         return check.note
 
-    def _best_before_reset(self, sampled: Record) -> Record:
-        """Return the snapshot with the most rows of the old database: the sampled one, or the last one of its file.
+    def _still_kept(self, candidates: _Candidates) -> list[Record]:
+        """Return the candidates that can be copied. A user may have deleted the others."""
+        return [index for index in candidates.snapshots() if self._context.core.streams.whole(index)]
 
-        The later one has more rows, unless they were deleted in place since the sample, which makes it smaller. After a
-        reset, the result is kept under a new name, and the other snapshots are pruned in time.
-        """
-        last = self._before_replacement
-        if last is not None and last.order > sampled.order and marks.size_of(last) >= marks.size_of(sampled):
-            return last
-        return sampled
+    async def _preserve_all(self, snapshots: list[Record]) -> bool:
+        """Record each distinct snapshot under a name of its own, newest first. Return whether all of that succeeded."""
+        by_label: dict[str, Record] = {}
+        for snapshot in sorted(snapshots, key=lambda index: index.order):
+            if snapshot in by_label.values():
+                continue
+            label = label_of(snapshot)
+            if label in by_label:  # an earlier one is from the same second
+                label += f"-{len(by_label) + 1}"
+            by_label[label] = snapshot
+        results = [await self._preserve(snapshot, label) for label, snapshot in reversed(by_label.items())]
+        return all(results)
 
-    async def _preserve(self, snapshot: Record) -> bool:
+    async def _preserve(self, snapshot: Record, label: str) -> bool:
         """Record the snapshot before a reset under a new name, and log the result. Return whether that succeeded.
 
         Pruning of the old name would otherwise drop the only snapshots that have the old database's rows.
         """
         try:
-            copy = await copy_under_new_name(self._context, snapshot, label_of(snapshot))
+            copy = await copy_under_new_name(self._context, snapshot, label)
         except SporeError as error:  # the next check tries again, and until then the history keeps the old content
             self._context.report(Report("warning", "snapshot_failed", f"{self._path} was recreated, but {error}"))
             return False

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from node.ingest.log_source import LogSource
 from node.ingest.pages import Outcome, PageReader
-from node.ingest.sqlite.header import used_meta
+from node.ingest.sqlite.header import SCHEMA_COOKIE, used_meta
 from node.ingest.sqlite.offline_copy import (
     LOCAL_QUIET_SECONDS,
     QUIET_SECONDS,
@@ -82,6 +82,7 @@ class Tracker:
         self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
         self._whole_copy: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
         self._failing_since: float | None = None
+        self._schema_cookie = b""  # at the last call of `has_new_schema`
         self._scanned_at = -math.inf
         self._local_writer_seen_at = -math.inf
 
@@ -240,6 +241,18 @@ class Tracker:
         replaced = self.source.replaced
         self.source.replaced = False
         return replaced
+
+    def has_new_schema(self) -> bool:
+        """Return whether the database's schema has changed since the last call, as it does with `DROP TABLE`."""
+        before = self._schema_cookie
+        self._schema_cookie = self.capture.header[SCHEMA_COOKIE]
+        return before not in (b"", self._schema_cookie)
+
+    def is_schema_checkpointed(self) -> bool:
+        """Whether the main file has the last snapshot's schema. Until then, a query still finds a dropped table."""
+        if not self._can_be_queried():
+            return False
+        return self.source.read_block(0)[SCHEMA_COOKIE] == self.capture.header[SCHEMA_COOKIE]
 
     def _can_be_queried(self) -> bool:
         """Whether this is a database whose main file, without the WAL, has about the rows of its last commit."""

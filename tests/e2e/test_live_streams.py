@@ -56,6 +56,21 @@ def shows(fleet: LocalFleet, node: str, path: str, dump: str) -> None:
     fleet.until(is_current, f"{node} has the current rows in {path}", GENEROUS_SECONDS)
 
 
+def keeps_apart(fleet: LocalFleet, dump: str) -> None:
+    """Wait until a logs a reset, and b can fetch these rows from one of the names that the log states."""
+
+    def is_kept() -> bool:
+        for line in lines(fleet, "a"):
+            if "begun_anew" in line:
+                name = line.partition("is kept as ")[2].split()[0].strip("\"',")
+                acknowledged(fleet, name)
+                if dump_of(fetched(fleet, "b", name)) == dump:
+                    return True
+        return False
+
+    fleet.until(is_kept, "the rows from before the reset are kept", GENEROUS_SECONDS)
+
+
 def no_faults(fleet: LocalFleet) -> None:
     words = ("Traceback", "snapshot_failed", "not_published", "not_accepted")
     assert not [line for node in fleet.nodes for line in lines(fleet, node) if any(word in line for word in words)]
@@ -112,6 +127,37 @@ def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_
         fleet.until(lambda: not replica.exists(), "the replica is deleted", GENEROUS_SECONDS)
         fleet.spore("b", "undelete", NAME)
         assert dump_of(fetched(fleet, "b", NAME)) == new
+
+
+@pytest.mark.parametrize("reset", ["after a gap", "in the WAL", "before its first sign"])
+def test_the_rows_of_a_large_database_are_kept_after_a_reset_in_place(reset: str) -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        with stopped(fleet, "a"):  # so that the first snapshot is large, and has a sample of these rows
+            writer.run(f"{CREATE}; {FILL}")
+        fleet.until(lambda: NAME in fleet.ask("a", "status")["lag_seconds"], "a follows it", GENEROUS_SECONDS)
+        acknowledged(fleet)
+        if reset != "before its first sign":
+            writer.run(PLAY)
+            acknowledged(fleet)
+        old = writer.run("dump")
+        refill = FILL.removesuffix("; PRAGMA wal_checkpoint")
+        if reset == "after a gap":
+            with stopped(fleet, "a"):
+                writer.run("close")
+                writer.run(f"DELETE FROM games; {FILL}")
+                writer.run("close")
+        elif reset == "in the WAL":
+            writer.run(f"BEGIN; DROP TABLE games; {CREATE.partition(';')[2]}; {refill}; COMMIT")
+            acknowledged(fleet)
+            writer.run(f"PRAGMA wal_checkpoint; {PLAY}")
+        else:  # the snapshot before the new schema has only new rows
+            writer.run(f"BEGIN; DELETE FROM games; {refill}; COMMIT")
+            acknowledged(fleet)
+            writer.run("CREATE TABLE players(name); PRAGMA wal_checkpoint")
+        acknowledged(fleet)
+        keeps_apart(fleet, old)
+        no_faults(fleet)
 
 
 def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
