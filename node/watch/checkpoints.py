@@ -75,12 +75,18 @@ def framework_at(root: str, folder: str) -> Framework | None:
     its contents, and not if it merely has a model beside other outputs. A checkpoint's files are stored together or not
     at all, so that no snapshot has half a save.
     """
-    name = name_of(folder)
     try:
         with os.scandir(os.path.join(root, folder)) as entries:
             names = [entry.name for entry in islice(entries, NAMES_MAX)]
     except OSError:
         return None
+    return framework_with(folder, names)
+
+
+def framework_with(folder: str, names: list[str]) -> Framework | None:
+    """Return the result of `framework_at` for a directory that has these entries."""
+    name = name_of(folder)
+    names = names[:NAMES_MAX]
     if name.endswith(NEVER_FINISHED):
         return None
     if will_be_renamed(name, names):

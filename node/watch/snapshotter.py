@@ -19,6 +19,7 @@ from node.watch.capture import Capture
 from node.watch.change_reader import ChangeReader, OutOfTime, StoreShare
 from node.watch.checkpoints import framework_at
 from node.watch.deferral import QUEUED, UNCLOSED
+from node.watch.former_checkpoints import FormerCheckpoints
 from node.watch.lost_parts import LostParts
 from node.watch.parts import Parts
 from node.watch.paths import parent_of, with_parents
@@ -89,6 +90,7 @@ class Snapshotter:
         self._unfinished_copies = UnfinishedCopies(listing)
         self._quiet = QuietTimes()
         self._removals = Removals(listing)
+        self._former = FormerCheckpoints(access.root, listing)
         self._update = Update()  # the running one, or else the last
 
     def update(self, hints: Hints, settings: Settings, only_for_checkpoints: bool = False) -> Update:
@@ -126,6 +128,7 @@ class Snapshotter:
         for path, why in update.pending.items():
             if path in self.listing.folders:
                 hints[path] = why is not QUEUED or path in update.checkpoints
+        hints.update(dict.fromkeys(self._former.kept_since, True))  # it has deletions that were not applied
         return hints
 
     def _scan_and_read(self, hints: Hints, only_for_checkpoints: bool, is_root_replaced: bool) -> UnclosedFiles:
@@ -138,7 +141,8 @@ class Snapshotter:
         changes, unclosed = self._scan(hints, settings)
         deadline = time.monotonic() + max(UPDATE_SECONDS, SCAN_FACTOR * update.scan_seconds)
         work = self._split(changes)
-        update.checkpoints = set(work.checkpoints)
+        self._former.review(work.checkpoints, work.folders, update, settings)
+        update.checkpoints.update(work.checkpoints)
         if only_for_checkpoints and not work.may_have_save():
             self._defer_all(work, QUEUED)
             return unclosed

@@ -241,3 +241,7 @@ class Staging:
             for other in list(index.checkpoints):
                 if other != path and is_within(other, path):
                     del index.checkpoints[other]
+            for other in list(index.incomplete):  # likewise, a subdirectory may have counted as an incomplete one
+                if other != path and is_within(other, path) and other in listing.folders:
+                    index.incomplete.remove(other)
+                    listing.changed = True

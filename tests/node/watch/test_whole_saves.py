@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import shutil
 import time
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from protocol.errors import Code
 from storage.snapshots.entries import ASIDE
 from tests.support.checkpoints import saved
 from tests.support.snapshots import Watched
-from tests.support.trees import contents, save_checkpoint, write
+from tests.support.trees import contents, safetensors, save_checkpoint, write
 
 
 @pytest.fixture
@@ -155,3 +156,103 @@ def test_a_checkpoint_that_loses_files_is_not_a_new_save(watched: Watched) -> No
         (watched.top / f"step-1/{number}.dat").unlink()
     assert not watched.snapshot().saved
     assert contents(watched.top).keys() >= watched.paths()
+
+
+def save_pretrained(folder: Path, version: str) -> None:
+    write(folder / "config.json", f'{{"version": "{version}"}}')
+    write(folder / "model.safetensors", safetensors(version.encode()))
+
+
+def abandon(folder: Path) -> None:
+    for path in (*folder.rglob("*"), folder):
+        os.utime(path, (1, 1))
+
+
+def test_a_directory_that_is_emptied_for_the_next_save_keeps_its_whole_version(watched: Watched) -> None:
+    folder = watched.top / "best_model"
+    save_pretrained(folder, "first")
+    watched.snapshot()
+    first = restored(watched)
+    shutil.rmtree(folder)
+    folder.mkdir()
+    assert not watched.snapshot().pending
+    assert restored(watched) == first
+    for name in ("config.json", ".tmpAb12Cd", "model.safetensors"):
+        write(folder / name, "{}")
+        assert watched.snapshot({"best_model": False}).pending["best_model"].code is Code.CHECKPOINT_INCOMPLETE
+        assert restored(watched) == first
+    (folder / ".tmpAb12Cd").unlink()
+    save_pretrained(folder, "second")
+    assert watched.snapshot({}).saved
+    assert restored(watched)["best_model/model.safetensors"] == safetensors(b"second")
+
+
+def test_a_part_that_is_saved_again_does_not_replace_that_of_the_whole_version(watched: Watched) -> None:
+    folder = watched.top / "latest"
+    save_pretrained(folder / "unet", "first")
+    write(folder / "random_states_0.pkl", saved(1))
+    watched.snapshot()
+    first = restored(watched)
+    shutil.rmtree(folder)
+    save_pretrained(folder / "unet", "second")
+    assert set(watched.snapshot().pending) == {"latest"}
+    assert restored(watched) == first
+
+
+def test_a_directory_whose_weights_were_deleted_becomes_a_plain_one(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_pretrained(watched.top / "run", "first")
+    watched.snapshot()
+    (watched.top / "run/model.safetensors").unlink()
+    write(watched.top / "run/notes")
+    assert not watched.snapshot().pending
+    assert watched.paths() == {"run/config.json", "run/model.safetensors", "run/notes"}
+    write(watched.top / "run/config.json", "edited")
+    assert set(watched.snapshot().pending) == {"run"}
+    later = time.monotonic() + 601
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert not watched.snapshot({}).pending
+    assert not watched.listing.index.checkpoints
+    assert restored(watched) == {"run/config.json": b"edited", "run/notes": b"x"}
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_a_former_checkpoint_is_unmarked_once_it_contains_another(watched: Watched, is_emptied: bool) -> None:
+    save_pretrained(watched.top / "run", "first")
+    watched.snapshot()
+    if is_emptied:
+        shutil.rmtree(watched.top / "run")
+    save_checkpoint(watched.top / "run", 100)
+    assert not watched.snapshot().pending
+    watched.snapshot({})
+    assert list(watched.listing.index.checkpoints) == ["run/checkpoint-100"]
+    assert ("run/model.safetensors" in watched.paths()) != is_emptied
+
+
+def test_a_directory_that_is_no_longer_a_checkpoint_is_not_restored_as_incomplete(watched: Watched) -> None:
+    write(watched.top / "run/config.json", "{}")
+    write(watched.top / "run/model.safetensors", safetensors(b"weights")[:-1])
+    (watched.top / "epoch_0").mkdir()
+    abandon(watched.top)
+    watched.snapshot()
+    assert watched.listing.index.incomplete == {"run", "epoch_0"}
+    save_checkpoint(watched.top / "run", 100)
+    save_pretrained(watched.top / "epoch_0/step_500", "first")
+    assert not watched.snapshot().pending
+    good = {"run/checkpoint-100/model.safetensors", "epoch_0/step_500/model.safetensors"}
+    assert restored(watched).keys() >= {*good, "run/model.safetensors~incomplete"}
+    save_pretrained(watched.top / "run", "second")
+    assert not watched.snapshot().pending
+    assert not watched.listing.index.incomplete
+
+
+def test_a_part_of_a_whole_checkpoint_is_not_restored_as_incomplete(watched: Watched) -> None:
+    write(watched.top / "latest/unet/config.json", "{}")
+    write(watched.top / "latest/unet/model.safetensors", "cut")
+    abandon(watched.top)
+    watched.snapshot()
+    save_pretrained(watched.top / "latest/unet", "first")
+    write(watched.top / "latest/random_states_0.pkl", saved(1))
+    assert watched.snapshot().saved
+    assert "latest/unet/model.safetensors" in restored(watched)
