@@ -203,7 +203,7 @@ def test_ctrl_c_reaches_the_command_once_and_is_no_preemption(tmp_path: Path) ->
 def test_a_second_ctrl_c_stops_a_background_job_that_outlives_the_command(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     program = SUPERVISE.replace("lambda text: None", "lambda text: print(text, flush=True)")
-    script = ["bash", "-c", '(sleep 60; echo not stopped) & "$@"; true', "-", *trainer("SIGINT")]
+    script = ["bash", "-c", 'sh -c "sleep 60; echo not stopped" & "$@"; true', "-", *trainer("SIGINT")]
     words = ["setsid", "--ctty", *PYTHON, program, "15", str(tmp_path / "notice"), *script]
     with subprocess.Popen(words, cwd=ROOT, stdin=theirs, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "ready\n"
