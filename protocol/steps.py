@@ -34,6 +34,7 @@ _IDENTIFIER = re.compile(
     r"|lr|wd|bs|decay|dropout|temp|alpha|beta|gamma|ema|(?:rng|random)_states?)[-_=]?$"
 )
 _RUN_NUMBER = re.compile(rf"{_WORD}(?:run|exp|experiment|version|job|attempt)[-_=]?$")
+_STAGE = re.compile(rf"{_WORD}(?:stage|phase|round)[-_=]?([0-9]{{1,15}})")
 _SHARD_COUNT = re.compile(r"-of-[0-9]")
 
 _DATE = re.compile(
@@ -98,6 +99,11 @@ def is_same_step(path: str, other: str) -> bool:
     """Whether two checkpoints have the same step, and the same epoch if both names state one."""
     ours, theirs = _counts(path), _counts(other)
     return bool(ours) and (ours == theirs if len(ours) == len(theirs) else ours[:1] == theirs[:1])
+
+
+def progress_in(path: str) -> tuple[int, ...]:
+    """Return the numbers in a path that say how far a training is: its steps, epochs and stages, but not its rank."""
+    return *_counts(path), *map(int, _STAGE.findall(path.lower()))
 
 
 def is_setting(path: str) -> bool:

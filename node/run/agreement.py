@@ -16,13 +16,13 @@ from node.restore import set_aside_torn
 from node.restore.publication import Aside
 from node.restore.source import Source
 from node.restore.workflow import LOCAL_CODES, discard_staged
-from node.run import plain_checkpoints
+from node.run import own_steps, plain_checkpoints
 from node.run.rendezvous import TEXT_MAX, Note, Rendezvous
 from node.run.resume import KnownRun, Resumption
 from node.run.resume_point import Chooser, ResumePoint
 from node.run.save_download import discard_save_downloads
 from node.run.saves import Recipient, Saves, shares_in
-from node.watch.checkpoints import checkpoints_in
+from node.watch.checkpoints import Found, checkpoints_in
 from protocol.errors import Code, SporeError, code_of
 from protocol.shares.records import Job
 from storage.portable.shares import Row
@@ -126,7 +126,8 @@ class Agreement:
         self._try_restore(partial(plain_checkpoints.assign_to_host, folder, job.host, shares))
         continued = own.restore(self._known.absent_nodes, wrote_last=False, leave=shares)
         checkpoints = plain_checkpoints.own_checkpoints(folder, shares_in(folder))
-        rendezvous.post(offered=True, steps=plain_checkpoints.steps_of(checkpoints), earlier=own.exists())
+        steps = plain_checkpoints.steps_of(checkpoints)
+        rendezvous.post(offered=True, steps=steps, marks=own_steps.marks_of(checkpoints), earlier=own.exists())
         return continued
 
     def _announce_choice(self, rendezvous: Rendezvous) -> None:
@@ -177,7 +178,7 @@ class Agreement:
             source = Source(self._resumption.directory, self._resumption.name, point.snapshot)
             plain_checkpoints.copy_newest(source, self._folder, job.host == 0, aside)
         else:
-            self._set_aside_unusable(point.step, aside)
+            self._set_aside_unusable(point, aside)
 
     def _recipient(self, saves: list[Row], rendezvous: Rendezvous, job: Job) -> Recipient:
         """Decide whether this host needs only its own share: it does if it runs the ranks that wrote that share.
@@ -193,18 +194,28 @@ class Agreement:
             may_take_host_files=has_same_ranks or self._resumption.force,
         )
 
-    def _set_aside_unusable(self, step: int | None, aside: Aside) -> None:
+    def _set_aside_unusable(self, point: ResumePoint, aside: Aside) -> None:
         """Move aside the local checkpoints that the other hosts cannot resume from, so that no trainer picks one.
 
-        They are those after the agreed `step`, and shares that are incomplete or belong to a save that was not chosen.
+        They are those after the agreed step, and shares that are incomplete or belong to a save that was not chosen.
         """
         shares = shares_in(self._folder)
         save_paths = {row["path"] for row in self._saves.rows()}
-        for found in checkpoints_in(self._folder):
-            is_later = step is not None and found.step is not None and found.step > step
+        checkpoints = checkpoints_in(self._folder)
+        later = _later_paths(checkpoints, point)
+        for found in checkpoints:
             is_unusable_share = found.path in shares and (found.path in save_paths or not found.whole)
-            if found.path and (is_later or is_unusable_share):
+            if found.path and (found.path in later or is_unusable_share):
                 aside.move([found.path])
+
+
+def _later_paths(checkpoints: list[Found], point: ResumePoint) -> set[str]:
+    """Return the paths of the checkpoints after the step that the hosts have agreed on, if there is one."""
+    if point.mark:
+        return own_steps.later_than_mark(checkpoints, point.mark)
+    if point.step is None:
+        return set()
+    return {found.path for found in checkpoints if found.step is not None and found.step > point.step}
 
 
 def _await_new_choice(rendezvous: Rendezvous, previous_id: str | None) -> tuple[str, ResumePoint]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.restore.source import Source
+from node.run.own_steps import are_comparable, common_mark
 from node.run.plain_checkpoints import UNNUMBERED
 from node.run.rendezvous import Note
 from node.run.resume import RETRY_SECONDS, Resumption
@@ -28,6 +29,7 @@ class ResumePoint:
     saves: tuple[str, ...] = ()  # the ids of one step's saves
     snapshot: str = ""  # the first host's, whose newest checkpoints every host copies
     step: int | None = None  # each host has its own checkpoint of this step, and moves later ones aside
+    mark: str = ""  # in place of `step`, if the hosts have offered comparable marks
 
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for the first host's note. Other releases tell the cases apart by which key is present."""
@@ -35,12 +37,15 @@ class ResumePoint:
             return {"saves": list(self.saves)}
         if self.snapshot:
             return {"snapshot": self.snapshot}
+        if self.mark:
+            return {"mark": self.mark}
         return {} if self.step is None else {"step": self.step}
 
     @staticmethod
     def parse(fields: dict[str, Any]) -> ResumePoint:
         """Read the choice in the first host's note."""
-        return ResumePoint(tuple(fields.get("saves", ())), fields.get("snapshot", ""), fields.get("step"))
+        saves = tuple(fields.get("saves", ()))
+        return ResumePoint(saves, fields.get("snapshot", ""), fields.get("step"), fields.get("mark", ""))
 
 
 LOCAL_FILES = ResumePoint()
@@ -70,9 +75,9 @@ class Chooser:
         other_hosts = offers[1:]
         names = [path.rpartition("/")[2] for path in listing.index.checkpoints]
         if any(map(NAMES_A_RANK.search, names)):  # each rank needs its own file, so a host without any counts too
-            return self._common_step([offer.steps for offer in offers])
+            return self._common_point(offers)
         if any(offer.steps for offer in other_hosts):
-            return self._common_step([offer.steps for offer in offers if offer.steps])
+            return self._common_point([offer for offer in offers if offer.steps])
         if snapshot is None or not snapshot["checkpoint"]:
             return LOCAL_FILES
         is_first_save = snapshot["save"] < 2 and snapshot["step"] is not None
@@ -94,18 +99,26 @@ class Chooser:
                 return Source(self.resumption.directory, self.resumption.name, snapshot["snapshot"]).listing()
         return Listing()
 
-    def _common_step(self, steps_by_host: list[list[int]]) -> ResumePoint:
-        """Choose the highest step that every host has. Hosts whose checkpoints have no steps do not count.
+    def _common_point(self, offers: list[Note]) -> ResumePoint:
+        """Choose the newest step that every host has. Hosts whose checkpoints have no steps do not count.
 
         If the hosts have only one step among them, the job died during its first save and starts over. With more steps
         and none in common, a start would discard progress, so it needs --force.
         """
-        numbered = [set(steps) - {UNNUMBERED} for steps in steps_by_host if steps != [UNNUMBERED]]
+        counted = [offer for offer in offers if offer.steps != [UNNUMBERED]]
+        numbered = [set(offer.steps) - {UNNUMBERED} for offer in counted]
         if not any(numbered):
             return LOCAL_FILES
-        if common := set.intersection(*numbered):
-            return ResumePoint(step=max(common))
-        if len(set.union(*numbered)) > 1 and not self.resumption.force:
+        marks_by_host = [offer.marks for offer in counted]
+        if are_comparable(marks_by_host):
+            if mark := common_mark(marks_by_host):
+                return ResumePoint(mark=mark)
+            step_count = len({mark for marks in marks_by_host for mark in marks})
+        else:
+            if common := set.intersection(*numbered):
+                return ResumePoint(step=max(common))
+            step_count = len(set.union(*numbered))
+        if step_count > 1 and not self.resumption.force:
             why = "its hosts have no step in common; let the script keep at least two checkpoints"
             raise self.resumption.unavailable_error(why)
         return BEFORE_FIRST_STEP

@@ -1,0 +1,82 @@
+"""Tests the step from which hosts resume if each of them writes its own checkpoints."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from node.ipc.errors import CommandError
+from node.run.agreement import _later_paths
+from node.run.own_steps import marks_of
+from node.run.plain_checkpoints import steps_of
+from node.run.rendezvous import Note
+from node.run.resume import Resumption
+from node.run.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
+from node.watch.checkpoints import Found
+from protocol.steps import newest_of, step_of
+
+
+def saved(names, host):
+    """Return the checkpoints of a host that has saved these names in this order. `{}` is its rank."""
+    paths = [name.format(host) for name in names.split()]
+    return [Found(path, step_of(path), True, 10**9 * second) for second, path in enumerate(paths, 1)]
+
+
+def choice_of(hosts, tmp_path, older_hosts=()):
+    offers = [Note(steps=steps_of(checkpoints), marks=marks_of(checkpoints)) for checkpoints in hosts]
+    offers = [replace(offer, marks=[]) if host in older_hosts else offer for host, offer in enumerate(offers)]
+    error = Resumption(tmp_path, "run7", tmp_path, 0, False, print).unavailable_error
+    resumption = SimpleNamespace(force=False, seconds=0, snapshots=list, unavailable_error=error)
+    point = Chooser(resumption, SimpleNamespace(rows=list)).choose([Note.parse(offer.encode()) for offer in offers])
+    return ResumePoint.parse(point.as_fields())
+
+
+@pytest.mark.parametrize("lagging", [0, 1])
+@pytest.mark.parametrize(
+    ("shared", "ahead"),
+    [
+        ("step100.pt", "step200.pt"),
+        ("rank{}/step100.pt rank{}/step200.pt", "rank{}/step300.pt rank{}/step400.pt"),
+        ("optim_100.pt model_100.pt", "optim_200.pt model_200.pt"),
+        ("stage1/step5000.pt stage2/step100.pt", "stage2/step200.pt"),
+        ("stage1/step100.pt stage1/step5000.pt", "stage2/step100.pt"),
+        ("pretrain/step200.pt pretrain/step4000.pt pretrain/step5000.pt finetune/step100.pt", "finetune/step200.pt"),
+        ("epoch0_batch900.pt epoch1_batch100.pt", "epoch1_batch200.pt"),
+        ("epoch0_batch100.pt epoch0_batch200.pt epoch0_batch300.pt", "epoch1_batch100.pt epoch1_batch200.pt"),
+    ],
+)
+def test_all_hosts_resume_from_the_last_save_that_they_share(tmp_path, shared, ahead, lagging):
+    hosts = [saved(shared if host == lagging else f"{shared} {ahead}", host) for host in (0, 1)]
+    point = choice_of(hosts, tmp_path)
+    for host, checkpoints in enumerate(hosts):
+        later = _later_paths(checkpoints, point)
+        assert later == (set() if host == lagging else {found.path for found in saved(ahead, host)})
+        left = {found.path: found.saved_ns for found in checkpoints if found.path not in later}
+        assert newest_of(left) == saved(shared, host)[-1].path
+
+
+def test_the_step_decides_if_a_copy_has_changed_the_modification_times(tmp_path):
+    hosts = [saved("step1000.pt step1100.pt step900.pt", 0), saved("step1000.pt step900.pt", 1)]
+    point = choice_of(hosts, tmp_path)
+    assert [_later_paths(checkpoints, point) for checkpoints in hosts] == [{"step1100.pt"}, set()]
+
+
+def test_equal_steps_of_different_epochs_are_not_in_common(tmp_path):
+    with pytest.raises(CommandError, match="no step in common"):
+        choice_of([saved("epoch1_batch100.pt", 0), saved("epoch0_batch100.pt", 1)], tmp_path)
+
+
+def test_a_job_with_an_older_release_agrees_on_a_number(tmp_path):
+    hosts = [saved("step100.pt step200.pt", 0), saved("step100.pt", 1)]
+    assert choice_of(hosts, tmp_path, older_hosts=[1]) == ResumePoint(step=100)
+
+
+def test_hosts_whose_names_have_different_counters_agree_on_a_number(tmp_path):
+    hosts = [saved("epoch1-step100.pt epoch1-step200.pt", 0), saved("step100-state.pt", 1)]
+    assert choice_of(hosts, tmp_path) == ResumePoint(step=100)
+
+
+def test_a_job_that_died_in_its_first_save_starts_over():
+    chooser = Chooser(SimpleNamespace(force=False), None)
+    checkpoints = saved("step100-rank{}.pt", 0)
+    assert chooser._common_point([Note(steps=[100], marks=marks_of(checkpoints)), Note()]) == BEFORE_FIRST_STEP
