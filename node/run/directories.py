@@ -78,6 +78,11 @@ def watch_names(run: str, others: Sequence[Path]) -> dict[Path, str]:
     return names
 
 
+def possible_watch_names(run: str, folder: Path) -> list[str]:
+    """Return each name that a further directory has beside some set of other directories."""
+    return [f"{run}{runs.DIRECTORY}{_label(folder, depth)}" for depth in range(1, len(folder.parts) + 1)]
+
+
 def _unique_label(folder: Path, rivals: Sequence[Path]) -> str:
     """Label a directory by as few of its last components as tell it from the others. Its parents may then change.
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shlex
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, replace
 from hashlib import sha256
@@ -11,6 +13,7 @@ from pathlib import Path
 from node.ipc import runs
 from node.ipc.errors import CommandError
 from node.run.agreement import Agreement, Start, watch_name
+from node.run.directories import possible_watch_names
 from node.run.launcher import ALONE
 from node.run.lease import Lease
 from node.run.messages import say
@@ -91,6 +94,8 @@ class Preparation:
         for folder, name in other_names.items():
             resumption = replace(self._resumption, name=name, folder=folder)
             continued[folder] = resumption.restore(self._known.absent_nodes, self._known.was_written_here)
+            if not continued[folder]:
+                warn_of_former_name(resumption, options.name, other_names.values())
         self._watch(options.folder, options.name, start.continued)
         for folder, name in other_names.items():
             self._watch(folder, name, continued[folder])
@@ -171,3 +176,12 @@ class Preparation:
         lease = self._held.ownership.leases[-1]
         watches.announce(folder, name, lease, self._options, self._starts_again)
         watches.begin(folder, name, self._options.keep_last, continued, **job_terms)
+
+
+def warn_of_former_name(further: Resumption, run: str, names_in_use: Collection[str]) -> None:
+    """Warn if a further directory was not restored, but has snapshots under a name that it had with other `--dir`."""
+    for name in possible_watch_names(run, further.folder):
+        if name not in names_in_use and replace(further, name=name).exists():
+            restore = shlex.join(["spore", "restore", name, str(further.folder)])
+            further.say(f"warning: {further.folder} is not restored, because --dir has changed; `{restore}` fetches it")
+            return

@@ -26,6 +26,8 @@ from node.run.directories import (
 from node.run.events import Events
 from node.run.inventory import Inventory
 from node.run.launcher import Launch, detect, is_local, restarts_workers
+from node.run.preparation import warn_of_former_name
+from node.run.resume import Resumption
 from node.run.resume_arguments import filled, with_arguments
 from protocol.errors import Code
 
@@ -162,6 +164,18 @@ def test_a_directory_that_the_command_recreates_stays_locked_and_is_not_deleted_
             DirectoryLocks(cleanup).acquire([out])
         out.rename(tmp_path / "done")
         assert locks.deleted() == []
+
+
+@pytest.mark.parametrize(("stored", "is_warned"), [("r/dir-ckpt", True), ("r/dir-disc-ckpt", False), ("r", False)])
+def test_a_directory_whose_name_changes_with_another_dir_is_not_dropped_silently(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored: str, is_warned: bool
+) -> None:
+    names = watch_names("r", [Path("/p/gen/ckpt"), Path("/p/disc/ckpt")])
+    monkeypatch.setattr(Resumption, "exists", lambda self: self.name == stored)
+    said: list[str] = []
+    further = Resumption(tmp_path, "r/dir-gen-ckpt", Path("/p/gen/ckpt"), 0, False, said.append)
+    warn_of_former_name(further, "r", names.values())
+    assert ["`spore restore r/dir-ckpt /p/gen/ckpt`" in text for text in said] == [True] * is_warned
 
 
 def test_several_hosts_protect_the_last_directory() -> None:
