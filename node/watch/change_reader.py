@@ -102,7 +102,7 @@ class ChangeReader:
             return
         self._check_time()
         folder = Path(self._access.root, path)
-        before = inspect(folder, framework)
+        before = inspect(folder, framework, self._scanner.excluded_in(path))
         changes = self._scan_checkpoint(path)
         has_new_files = any(found.changed for found in changes.folders.values())
         is_listed_whole = path in self._listing.index.checkpoints
@@ -116,7 +116,7 @@ class ChangeReader:
         batch = Batch(checkpoint=self._classify(path, before, has_new_files))
         for inside, found in changes.folders.items():
             self._read_checkpoint_folder(inside, found, batch)
-        if mark_of(folder) != before.mark:
+        if mark_of(folder, self._scanner.excluded_in(path)) != before.mark:
             raise Deferred(CHANGING, 0.1)
         self._staging.add(batch)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -20,15 +20,18 @@ from node.ingest.checkpoints.inspection import examine, has_writer
 from node.ingest.checkpoints.matcher import NAMES_MAX
 from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save
 from node.watch.exclusions import OWN_FOLDERS, Scope, included_entries
-from node.watch.paths import name_of
+from node.watch.paths import name_of, with_parents
 from node.watch.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
 from protocol.steps import newest_of, step_of
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.portable.sqlite_files import SIDECARS
+from storage.snapshots.entries import NUMBER_MAX
 
 TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
+
+_Stamps = dict[str, tuple[int, int, int]]  # the inode, size and mtime of each path
 
 
 class Found(NamedTuple):
@@ -98,14 +101,16 @@ def framework_with(folder: str, names: list[str]) -> Framework | None:
     return None if is_model_among_outputs else framework
 
 
-def inspect(folder: Path, framework: Framework) -> Inspection:
+def inspect(folder: Path, framework: Framework, excluded: Collection[str] = ()) -> Inspection:
     """Check whether a checkpoint directory is whole. Raises OSError, also if an unreadable file leaves that open.
 
     A watch decides by the result whether to store the checkpoint yet, and `spore run` whether to resume from it.
+    Only a watch passes `excluded`, the paths in the directory that it does not store. They may be open or cut off.
     """
     tree = _tree_of(folder)
-    stamps = _stamps(folder, tree)
-    checkpoint = Checkpoint(folder, tree)
+    all_stamps = _stamps(folder, tree)
+    stamps = _without_excluded(all_stamps, excluded)
+    checkpoint = Checkpoint(folder, _with_placeholders(tree, excluded))
     findings = examine(checkpoint, framework, stamps)
     lacks = findings.open_file or findings.lacks
     if lacks.endswith(UNREADABLE):
@@ -120,8 +125,29 @@ def inspect(folder: Path, framework: Framework) -> Inspection:
         changed_ns=max(newest_ns, folder.lstat().st_mtime_ns),
         is_results=findings.is_results,
         is_empty=not checkpoint.folders,
-        size_bytes=sum(size for _, size, _ in stamps.values()),
+        size_bytes=sum(size for _, size, _ in all_stamps.values()),
     )
+
+
+def _is_excluded(path: str, excluded: Collection[str]) -> bool:
+    """Whether a path, or a directory above it, is among the excluded ones."""
+    return bool(excluded) and any(above in excluded for above in with_parents(path))
+
+
+def _without_excluded(stamps: _Stamps, excluded: Collection[str]) -> _Stamps:
+    return {path: stamp for path, stamp in stamps.items() if not _is_excluded(path, excluded)}
+
+
+def _with_placeholders(tree: Tree, excluded: Collection[str]) -> Tree:
+    """Replace each excluded file with an entry that exists for a framework's rules, but is never found cut off.
+
+    The rules check the format of regular files only, and no size that they expect exceeds that of the placeholder.
+    """
+    entries = list(tree.listing.entries)
+    for at, entry in enumerate(entries):
+        if entry.type == "file" and _is_excluded(entry.path, excluded):
+            entries[at] = entry._replace(type="link", size=NUMBER_MAX)
+    return replace(tree, listing=replace(tree.listing, entries=tuple(entries)))
 
 
 def _tree_of(folder: Path) -> Tree:
@@ -145,12 +171,14 @@ def subset(tree: Tree, is_kept: Callable[[str, int], bool]) -> Tree:
     )
 
 
-def mark_of(folder: Path) -> int:
+def mark_of(folder: Path, excluded: Collection[str] = ()) -> int:
     """Return a hash that changes with every write to a checkpoint, as `Inspection.mark` does. Raises OSError."""
-    return hash(tuple(_stamps(folder, _tree_of(folder)).items()))
+    all_stamps = _stamps(folder, _tree_of(folder))
+    stamps = _without_excluded(all_stamps, excluded)
+    return hash(tuple(stamps.items()))
 
 
-def _stamps(folder: Path, tree: Tree) -> dict[str, tuple[int, int, int]]:
+def _stamps(folder: Path, tree: Tree) -> _Stamps:
     """Return the inode, size and mtime of a checkpoint's entries, by which a change is detected.
 
     Logs and live databases are left out. They change all the time, so the checkpoint would never seem finished.

@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -111,6 +112,27 @@ class Scanner:
             folder, is_deep = stack.pop()
             stack += self._visit(folder, is_deep, changes)
         return changes
+
+    def excluded_in(self, top: str) -> set[str]:
+        """Return the excluded files and directories below a directory whose parent has been scanned, relative to it.
+
+        Nothing counts as excluded in a directory that cannot be read, which the scan reports.
+        """
+        excluded = set()
+        inherited = self._scopes.get(parent_of(top), ()) if top else ()
+        stack = [(top, inherited)]
+        while stack:
+            folder, outer = stack.pop()
+            with suppress(OSError), self._access.folder(folder) as fd:
+                scope = scope_in(outer, folder, fd)
+                for entry in list(os.scandir(fd)):
+                    path = joined(folder, entry.name)
+                    is_folder = entry.is_dir(follow_symlinks=False)
+                    if exclusion(scope, path, is_folder, fd) or path in self._agent_folders:
+                        excluded.add(path.removeprefix(f"{top}/"))
+                    elif is_folder:
+                        stack.append((path, scope))
+        return excluded
 
     def _begin_full_scan(self) -> None:
         """Forget the secrets, which the scan finds again, and the ignore rules of directories that were removed."""

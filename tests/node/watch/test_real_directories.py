@@ -119,6 +119,34 @@ def test_samples_and_scores_are_protected_but_are_no_saves(watched: Watched) -> 
     assert [found.path for found in checkpoints_in(watched.top)] == ["checkpoint-5"]
 
 
+@pytest.mark.parametrize("name", ["scratch.dat", ".trainer_state.json.swp", ".cache/download"])
+def test_an_excluded_file_that_is_being_written_does_not_hold_back_its_checkpoint(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    write(watched.top / ".sporeignore", "/checkpoint-*/scratch.dat")
+    path = write(save_checkpoint(watched.top, 5) / name)
+    read = watched.snapshotter.capture.read
+    with open(path, "ab", 0) as file:
+
+        def write_then_read(*arguments: object, **options: object) -> object:
+            file.write(b"more")
+            return read(*arguments, **options)
+
+        monkeypatch.setattr(watched.snapshotter.capture, "read", write_then_read)
+        assert not watched.snapshot().pending
+    assert list(watched.listing.index.checkpoints) == ["checkpoint-5"]
+
+
+def test_an_excluded_file_that_is_cut_off_matters_only_to_a_run(watched: Watched) -> None:
+    write(watched.top / ".sporeignore", "optimizer.pt\ntrainer_state.json")
+    folder = save_checkpoint(watched.top, 5)  # it is whole only if its trainer_state.json exists
+    write(folder / "optimizer.pt", b"PK\3\4" + bytes(200))
+    assert not watched.snapshot().pending
+    assert list(watched.listing.index.checkpoints) == ["checkpoint-5"]
+    watched.restore(watched.top, keep_newer=True)
+    assert newest_checkpoint(watched.top) is None
+
+
 def test_torn_files_that_were_set_aside_do_not_tear_the_directory(watched: Watched) -> None:
     """Accelerate saves into the run's directory itself."""
     write(watched.top / "model.safetensors", safetensors(b"weights"))
