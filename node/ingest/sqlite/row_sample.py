@@ -23,6 +23,7 @@ END_ROWS = 5  # sampled at each end; the first ones count only if all of them ma
 SAMPLED = 16
 MIDDLE_ROWS = 6  # rows from the middle; the rest come from both ends, where rows are deleted and appended
 COUNTED_MAX = 4096  # rows counted to find the largest table; beyond this, the widest rowid range wins
+COLUMNS_MAX = 999  # hashed in a row; `_Table.read` selects two results for each and the rowid, and SQLite allows 2,000
 VALUE_BYTES_MAX = 64 << 10  # the hashed prefix of a blob; its length is hashed too
 HASH_BYTES = 8
 TAIL_PERCENT = 5  # deleting a few recent rows is routine, and a recreated table starts much shorter
@@ -41,7 +42,7 @@ Row = tuple[int | None, Values]  # the rowid, if the table has one, and the valu
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A row sample. `columns` is the column count at the time, because later migrations append columns."""
+    """A row sample. `columns` is the number of hashed columns, because later migrations append columns."""
 
     table: str  # a hash of the table name, which may be long
     columns: int
@@ -80,7 +81,7 @@ class _Table:
 
     connection: sqlite3.Connection
     name: str
-    columns: tuple[str, ...]
+    columns: tuple[str, ...]  # the first COLUMNS_MAX
     key: tuple[str, ...]  # the rowid, or else the columns of the primary key
     rowid: str  # a name by which the rowid can be selected, or ""
     has_stable_rowids: bool  # it has an INTEGER PRIMARY KEY, so VACUUM does not renumber (sqlite.org/lang_vacuum.html)
@@ -338,7 +339,7 @@ def _describe_table(connection: sqlite3.Connection, name: str) -> _Table:
     key = (rowid,) if rowid else tuple(column for _, column, _ in primary_key)
     key_types = [declared_type for _, _, declared_type in primary_key]
     has_stable_rowids = bool(rowid) and key_types == [b"INTEGER"]
-    return _Table(connection, quoted(name), tuple(columns), key, rowid, has_stable_rowids)
+    return _Table(connection, quoted(name), tuple(columns[:COLUMNS_MAX]), key, rowid, has_stable_rowids)
 
 
 def _rowid_alias(connection: sqlite3.Connection, table: str, columns: Sequence[str]) -> str:

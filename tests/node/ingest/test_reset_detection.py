@@ -137,6 +137,17 @@ def test_a_long_blob_that_cannot_be_opened_has_the_same_hash(tmp_path: Path, tab
     assert noted.rows == ((rowid, ordinary.rows[0][1]),)
 
 
+@pytest.mark.parametrize("columns", [999, 1000, 2000])
+def test_a_reset_of_a_wide_table_is_detected(tmp_path: Path, columns: int) -> None:
+    others = ", ".join(f"c{number}" for number in range(1, columns))
+    table = f"CREATE TABLE games(moves, {others})"
+    noted = sample(made(tmp_path / "a", table, rows=3))
+    assert noted is not None
+    assert noted.columns == 999
+    assert continues(tmp_path / "a", noted)
+    assert not continues(made(tmp_path / "b", table, rows=3, seed=2), noted)
+
+
 NAMES = st.text(st.characters(exclude_characters="\0", exclude_categories=("Cs",)), min_size=1, max_size=12).filter(
     lambda name: not name.lower().startswith("sqlite_")
 )
