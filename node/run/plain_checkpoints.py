@@ -1,7 +1,7 @@
 """Handles the checkpoints of a multi-host run that are not saves: single files, and directories without ranks' files.
 
-They are in the snapshots of the host that wrote them. If several hosts write such checkpoints, they agree on a step (see
-`own_steps`). If only the first host does, the others get a copy of its newest, which they list in `.spore-copies`.
+They are in the snapshots of the host that wrote them. If several hosts write such checkpoints, they agree on a step
+(see `own_steps`). If only the first host does, the others get a copy of its newest, which they list in `.spore-copies`.
 """
 
 from __future__ import annotations
