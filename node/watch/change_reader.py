@@ -50,15 +50,26 @@ class ChangeReader:
         self._update = staging.update
 
     def _read_or_defer(self, path: str, read: Callable[[], None]) -> None:
-        """Call `read`. If it fails, report `path` as pending, so that one bad path does not hold back the others."""
-        try:
-            read()
-        except Deferred as deferred:
-            self._update.defer(path, deferred.why, deferred.seconds)
-        except (FileNotFoundError, NotADirectoryError):
-            self._update.defer(path, CHANGING, 0.05)  # the next scan sees that it is gone
-        except OSError as error:
-            self._update.defer(path, unreadable(error), 10.0)
+        """Call `read`. If it fails, report `path` as pending, so that one bad path does not hold back the others.
+
+        A read that fails again does not count against the deadline. Otherwise a large file that changes during each
+        read would use up the time of every update.
+        """
+        pacing = self._capture.pacing
+        pause = pacing.pause_of(path, self._settings)
+        if pause is not None:
+            self._update.defer(path, pause.why, pause.seconds)
+            return
+        began = time.monotonic()
+        failure = _failure_of(read)
+        if failure is None:
+            pacing.note_read(path)
+            return
+        read_seconds = time.monotonic() - began
+        if pacing.has_failed(path):
+            self._deadline += read_seconds
+        pause_seconds = pacing.note_failed_read(path, failure.why, read_seconds)
+        self._update.defer(path, failure.why, max(failure.seconds, pause_seconds))
 
     def _check_time(self) -> None:
         """Raise OutOfTime after the deadline or when the watch stops. The batches that were read are listed first."""
@@ -311,3 +322,16 @@ class ChangeReader:
                             self._staging.add(Batch([Captured(relocated, is_relocated=True)]))
             except OSError:
                 continue
+
+
+def _failure_of(read: Callable[[], None]) -> Deferred | None:
+    """Call `read`, and return why and for how long its path must be deferred, or None if it succeeded."""
+    try:
+        read()
+    except Deferred as deferred:
+        return deferred
+    except (FileNotFoundError, NotADirectoryError):
+        return Deferred(CHANGING, 0.05)  # the next scan sees that it is gone
+    except OSError as error:
+        return Deferred(unreadable(error), 10.0)
+    return None

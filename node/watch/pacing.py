@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from typing import NamedTuple
 
 from node.watch.deferral import OPEN, Deferred
 from node.watch.paths import parent_of
@@ -13,6 +14,14 @@ from protocol.errors import Reason
 OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unless it is a checkpoint
 BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file or live database is reread
 LIVE_SECONDS = 600.0  # such a file is polled until it has not changed for this long
+FAILED_READ_FACTOR = 3  # a path whose reads keep failing takes at most a quarter of the time
+PAUSE_SECONDS_MIN = 0.5  # a shorter pause after a failed read would save little, and could delay a save
+
+
+class _FailedRead(NamedTuple):
+    why: Reason
+    seconds: float  # how long it took
+    retry_at: float
 
 
 class Pacing:
@@ -21,6 +30,7 @@ class Pacing:
     def __init__(self) -> None:
         self.next_copy_at: dict[str, float] = {}  # each update polls these files, because a write sends no event
         self._open_since: dict[str, float] = {}
+        self._failed_reads: dict[str, _FailedRead] = {}  # the last read of each pending file or checkpoint
 
     def is_tracked(self, path: str) -> bool:
         """Whether a recent update found that a file was being written."""
@@ -48,14 +58,47 @@ class Pacing:
             raise Deferred(why, due_at - now)
         self.next_copy_at[path] = now + max(settings.live_seconds, size_bytes / BYTES_PER_SECOND)
 
+    def has_failed(self, path: str) -> bool:
+        """Whether the last read of a file or checkpoint failed."""
+        return path in self._failed_reads
+
+    def note_read(self, path: str) -> None:
+        self._failed_reads.pop(path, None)
+
+    def note_failed_read(self, path: str, why: Reason, seconds: float) -> float:
+        """Record a read that failed after `seconds`, and return the pause before the next one.
+
+        There is a pause only after two long reads in a row, so that one late write does not delay a large save.
+        """
+        earlier = self._failed_reads.get(path)
+        pause_seconds = 0.0 if earlier is None else FAILED_READ_FACTOR * min(seconds, earlier.seconds)
+        if pause_seconds < PAUSE_SECONDS_MIN:
+            pause_seconds = 0.0
+        self._failed_reads[path] = _FailedRead(why, seconds, time.monotonic() + pause_seconds)
+        return pause_seconds
+
+    def pause_of(self, path: str, settings: Settings) -> Deferred | None:
+        """Return the rest of the pause after a failed read. There is none if somebody waits for the snapshot."""
+        failed = self._failed_reads.get(path)
+        now = time.monotonic()
+        if failed is None or now >= failed.retry_at or settings.urgent:
+            return None
+        return Deferred(failed.why, failed.retry_at - now)
+
     def forget_idle(self, pending: Collection[str]) -> None:
-        """Stop polling the files that had no copy for LIVE_SECONDS, and forget open ones that are no longer pending.
+        """Stop polling the files that had no copy for LIVE_SECONDS, and forget the paths that are no longer pending.
 
         Otherwise every file that was ever open would cost memory, and a scan of its directory in each update.
         """
         oldest = time.monotonic() - LIVE_SECONDS
         self.next_copy_at = {path: due_at for path, due_at in self.next_copy_at.items() if due_at > oldest}
         for path in list(self._open_since):
-            is_pending = path in pending or parent_of(path) in pending  # an update may queue a whole directory
-            if not is_pending:
+            if not _is_pending(path, pending):
                 del self._open_since[path]
+        for path in list(self._failed_reads):
+            if not _is_pending(path, pending):
+                del self._failed_reads[path]
+
+
+def _is_pending(path: str, pending: Collection[str]) -> bool:
+    return path in pending or parent_of(path) in pending  # an update may queue a whole directory

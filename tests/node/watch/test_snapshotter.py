@@ -332,6 +332,39 @@ def test_an_update_that_runs_out_of_time_removes_nothing_and_continues(
     assert same_after_restore(watched, tmp_path / "back")
 
 
+@pytest.mark.parametrize("urgent", [False, True])
+@pytest.mark.parametrize("name", ["a/replay.dat", "step-1/replay.dat"])
+def test_a_file_that_changes_during_each_long_read_holds_back_no_other(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch, name: str, urgent: bool
+) -> None:
+    old = write(watched.top / "old")
+    watched.snapshot()
+    old.unlink()
+    busy = write(watched.top / name)
+    write(watched.top / "b/results.json")
+    reads: list[int] = []
+    pack = watched.snapshotter.parts.pack
+    monotonic = time.monotonic
+
+    def pack_slowly(path: str, mode: int, piece: bytes) -> object:
+        if path == name:
+            reads.append(len(piece))
+            busy.write_bytes(piece + b"x")
+        return pack(path, mode, piece)
+
+    monkeypatch.setattr(watched.snapshotter.parts, "pack", pack_slowly)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 100 * len(reads))
+    for _ in range(3):
+        update = watched.snapshot(urgent=urgent)
+    assert watched.paths() == {"b/results.json"}
+    assert [why.code for why in update.pending.values()] == [Code.FILE_CHANGING]
+    assert len(reads) == (3 if urgent else 2)
+    monkeypatch.setattr(watched.snapshotter.parts, "pack", pack)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 1000)
+    assert not watched.snapshot({}, urgent=urgent).pending
+    assert name in watched.paths()
+
+
 @pytest.mark.root
 def test_a_user_gets_only_the_files_that_they_can_read(tmp_path: Path) -> None:
     user = 54_321
