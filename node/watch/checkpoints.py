@@ -26,7 +26,6 @@ from protocol.names import INCOMPLETE
 from protocol.steps import newest_of, step_of
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.portable.sqlite_files import SIDECARS
-from storage.snapshots.entries import NUMBER_MAX
 
 TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
@@ -105,12 +104,14 @@ def inspect(folder: Path, framework: Framework, excluded: Collection[str] = ()) 
     """Check whether a checkpoint directory is whole. Raises OSError, also if an unreadable file leaves that open.
 
     A watch decides by the result whether to store the checkpoint yet, and `spore run` whether to resume from it.
-    Only a watch passes `excluded`, the paths in the directory that it does not store. They may be open or cut off.
+
+    A watch passes `excluded`, the paths in the directory that it does not store. They may be open or changing. The
+    framework's rules still apply to them, because a restore would leave a cut-off one for the trainer to load.
     """
     tree = _tree_of(folder)
     all_stamps = _stamps(folder, tree)
     stamps = _without_excluded(all_stamps, excluded)
-    checkpoint = Checkpoint(folder, _with_placeholders(tree, excluded))
+    checkpoint = Checkpoint(folder, tree)
     findings = examine(checkpoint, framework, stamps)
     lacks = findings.open_file or findings.lacks
     if lacks.endswith(UNREADABLE):
@@ -129,25 +130,16 @@ def inspect(folder: Path, framework: Framework, excluded: Collection[str] = ()) 
     )
 
 
-def _is_excluded(path: str, excluded: Collection[str]) -> bool:
-    """Whether a path, or a directory above it, is among the excluded ones."""
-    return bool(excluded) and any(above in excluded for above in with_parents(path))
-
-
 def _without_excluded(stamps: _Stamps, excluded: Collection[str]) -> _Stamps:
-    return {path: stamp for path, stamp in stamps.items() if not _is_excluded(path, excluded)}
-
-
-def _with_placeholders(tree: Tree, excluded: Collection[str]) -> Tree:
-    """Replace each excluded file with an entry that exists for a framework's rules, but is never found cut off.
-
-    The rules check the format of regular files only, and no size that they expect exceeds that of the placeholder.
-    """
-    entries = list(tree.listing.entries)
-    for at, entry in enumerate(entries):
-        if entry.type == "file" and _is_excluded(entry.path, excluded):
-            entries[at] = entry._replace(type="link", size=NUMBER_MAX)
-    return replace(tree, listing=replace(tree.listing, entries=tuple(entries)))
+    """Leave out the paths at or below an excluded one. A save stays, because writing it is part of the checkpoint."""
+    if not excluded:
+        return stamps
+    kept = {}
+    for path, stamp in stamps.items():
+        is_excluded = any(above in excluded for above in with_parents(path))
+        if not is_excluded or may_be_save(path):
+            kept[path] = stamp
+    return kept
 
 
 def _tree_of(folder: Path) -> Tree:

@@ -137,14 +137,13 @@ def test_an_excluded_file_that_is_being_written_does_not_hold_back_its_checkpoin
     assert list(watched.listing.index.checkpoints) == ["checkpoint-5"]
 
 
-def test_an_excluded_file_that_is_cut_off_matters_only_to_a_run(watched: Watched) -> None:
-    write(watched.top / ".sporeignore", "optimizer.pt\ntrainer_state.json")
-    folder = save_checkpoint(watched.top, 5)  # it is whole only if its trainer_state.json exists
+def test_an_excluded_file_that_is_cut_off_is_not_left_for_a_run_to_load(watched: Watched) -> None:
+    write(watched.top / ".sporeignore", "optimizer.pt")
+    folder = save_checkpoint(watched.top, 5)
     write(folder / "optimizer.pt", b"PK\3\4" + bytes(200))
-    assert not watched.snapshot().pending
-    assert list(watched.listing.index.checkpoints) == ["checkpoint-5"]
+    watched.snapshot()
     watched.restore(watched.top, keep_newer=True)
-    assert newest_checkpoint(watched.top) is None
+    assert not (folder / "optimizer.pt").exists()
 
 
 def test_torn_files_that_were_set_aside_do_not_tear_the_directory(watched: Watched) -> None:
