@@ -54,6 +54,9 @@ LOGGED_EXCLUSIONS_MAX = 1_000  # remembered in the registry
 FIRST_SCAN = Reason(Code.QUEUED, "is being scanned")
 LATE = Reason(Code.IN_PROGRESS, "was not scanned completely in time; ask again with a longer deadline")
 STOPPED = Reason(Code.CANCELLED, "is no longer watched")
+FAILED = Reason(
+    Code.INTERNAL_ERROR, "is no longer watched because of a bug; see the agent's log, and restart the agent"
+)
 EXCLUDED_FILE = "may be a secret and is not protected; a `!` line in .sporeignore includes it"
 LINKS_OUTSIDE = "is kept as a symlink; its target is outside and is not protected"
 SKIPS_SAVES = (
@@ -134,7 +137,7 @@ class Watch:
                     if not is_worth_waiting:
                         break
                     await asyncio.sleep(min(0.2, max(0.01, self._schedule.retry_at - now)))
-        return lacking
+        return {"": FAILED} if self.trouble is FAILED else lacking
 
     async def expect_command(self, seconds: float) -> None:
         """Scan, and then watch whether the command that is about to start reads the newest checkpoint.
@@ -188,15 +191,19 @@ class Watch:
         """Watch the directory until `stop`. Afterwards all of it counts as pending, and no request is left waiting.
 
         A safety check that is under way therefore neither hangs, nor takes a stopped watch for an up-to-date one.
+        An unexpected exception ends the watch too, because the listing may be inconsistent. The agent logs it.
         """
         notifications = await in_thread(partial(Notifications, self.registration.path))
         try:
             updater = await self._load(notifications)
             with closing(updater.progress), closing(self._probe):
                 await self._loop(updater)
+        except Exception:
+            self.trouble = FAILED
+            raise
         finally:
             self._inbox.is_stopping = True
-            self.pending = {"": STOPPED}
+            self.pending = {"": FAILED if self.trouble is FAILED else STOPPED}
             self._ended.set()
             notifications.close()
             for request in self._inbox.requests:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import shutil
@@ -13,16 +14,20 @@ import time
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from node.watch import content
 from node.watch.change_reader import ChangeReader, OutOfTime
 from node.watch.checkpoints import checkpoints_in
+from node.watch.registry import Registration
 from node.watch.scan import OUTDATED
+from node.watch.watch import Watch
 from protocol.effects import PrivateCopy, Referenced
 from protocol.errors import Code
 from storage.snapshots.packs import FAN_IN, PACKED_BYTES_MAX
+from tests.support.net import run
 from tests.support.snapshots import Watched
 from tests.support.trees import contents, safetensors, save_checkpoint, write
 
@@ -363,6 +368,28 @@ def test_a_file_that_changes_during_each_long_read_holds_back_no_other(
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 1000)
     assert not watched.snapshot({}, urgent=urgent).pending
     assert name in watched.paths()
+
+
+def test_a_watch_that_a_bug_has_ended_says_so_to_every_safety_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    updater = MagicMock()
+    updater.events.fileno.return_value = -1
+    updater.scan.side_effect = KeyError("a bug")
+    monkeypatch.setattr(Watch, "_load", AsyncMock(return_value=updater))
+    monkeypatch.setattr("node.watch.watch.snapshots_of", lambda *_: [])
+
+    async def story() -> None:
+        loop = asyncio.get_running_loop()
+        registration = Registration("run", str(tmp_path))
+        watch = Watch(MagicMock(loop=loop), MagicMock(), MagicMock(), registration, AsyncMock())
+        waiting = loop.create_task(watch.snapshot_now(loop.time() + 60, {}))
+        with pytest.raises(KeyError):  # the agent logs the exception of a task
+            await watch.run()
+        for lacking in (await waiting, await watch.snapshot_now(loop.time() + 60, {}), watch.pending):
+            assert lacking[""].code is Code.INTERNAL_ERROR
+
+    run(story)
 
 
 @pytest.mark.root
