@@ -178,6 +178,7 @@ OPCODES_MAX = 2_000  # about 2 ms; from protocol 4, one opcode skips a frame of 
 _PICKLE_HEADERS = [bytes([0x80, protocol]) for protocol in range(2, 6)]
 # The protocol, and a frame or an opcode that begins a container, an object or a torch.save from before 1.6.
 _PICKLE_START = re.compile(rb"\x80[\x02\x03][\]}(c\x8a]|\x80[\x04\x05][\x95\]}(]")
+_LEGACY_TORCH_MAGIC = (0x1950A86A20F9469CFC6C).to_bytes(10, "little")  # torch/serialization.py, _legacy_save
 _STOP, _FRAME = b".", b"\x95"
 _LINE_BYTES_MAX = 1024  # the arguments that end with a newline are names and numbers
 _ARGUMENT_BYTES = {each.code.encode("latin-1"): each.arg.n if each.arg else 0 for each in pickletools.opcodes}
@@ -193,7 +194,10 @@ def _check_pickle(fd: int, size: int, at: int = 0) -> State:
     """Skip from opcode to opcode, and check that a STOP ends the file. If that takes too long, check the last byte."""
     ends_with_stop = os.pread(fd, 1, size - 1) == _STOP
     by_last_byte = State.UNKNOWN if ends_with_stop else State.CUT
-    if b"joblib.numpy_pickle" in os.pread(fd, 4096, at):  # it puts the bytes of arrays between the opcodes
+    start = os.pread(fd, 4096, at)
+    if _LEGACY_TORCH_MAGIC in start[:32]:  # its tensors follow the pickles, so its last byte means nothing
+        by_last_byte = State.UNKNOWN
+    if b"joblib.numpy_pickle" in start:  # it puts the bytes of arrays between the opcodes
         return by_last_byte
     for _ in range(OPCODES_MAX):
         if at >= size:

@@ -1,5 +1,6 @@
 """Tests the format checks of checkpoint files, including malformed and hostile input."""
 
+import pickle
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
@@ -101,6 +102,15 @@ def test_the_exit_of_a_run_is_found_at_the_end_of_its_log(tmp_path: Path, before
 def test_a_pre_zip_torch_file_is_accepted(tmp_path: Path, ending: str) -> None:
     path = tmp_path / f"a.{ending}"
     path.write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")  # how torch.save began before 1.6
+    assert damage_of(path, path.stat().st_size) == ""
+
+
+@pytest.mark.parametrize("tensors", [5, 5_000])
+def test_a_pre_zip_torch_file_is_not_cut_off_however_many_tensors_it_has(tmp_path: Path, tensors: int) -> None:
+    keys = {f"layer{number}.weight": number for number in range(tensors)}
+    header = b"".join(pickle.dumps(each, protocol=2) for each in (0x1950A86A20F9469CFC6C, 1001, {}, keys, [*keys]))
+    path = tmp_path / "a.pth"
+    path.write_bytes(header + bytes(64 * tensors))
     assert damage_of(path, path.stat().st_size) == ""
 
 
