@@ -24,6 +24,7 @@ from node.ingest.checkpoints.frameworks import (
     intact,
     named,
 )
+from node.ingest.checkpoints.namesakes import is_foreign
 from protocol.shares.records import Job, Proof
 
 RANKS_MAX = 1 << 20  # a file's name or content can state any number, and no job has that many ranks
@@ -60,7 +61,8 @@ def proof_of(checkpoint: Checkpoint, job: Job) -> Proof:
         share.add_deepspeed(above, files)
         share.add_verl(above, files)
     framework = framework_of(checkpoint.path.name, checkpoint.names)
-    for rule in framework.rules if framework is not None else ():
+    rules = () if framework is None or is_foreign(checkpoint) else framework.rules
+    for rule in rules:
         on_each_host = rule is frameworks.trainer_state and checkpoint.has("training_args.bin")  # `save_on_each_node`
         if rule in _OF_FIRST_HOST and (share.listed or on_each_host):
             rule(checkpoint)

@@ -14,7 +14,7 @@ from node.ingest.checkpoints.frameworks import Checkpoint, IncompleteError, fram
 from node.ingest.checkpoints.proofs import is_share, proof_of
 from protocol.shares.records import SUM_MODULUS, Job
 from storage.archive.tree import read_tree
-from tests.support.checkpoints import STATE, WEIGHTS, lacks
+from tests.support.checkpoints import STATE, WEIGHTS, below, lacks
 from tests.support.folders import write_folder
 from tests.support.layouts import LAYOUTS, Files, rank_metadata
 
@@ -78,6 +78,14 @@ def test_a_save_is_whole_only_when_every_rank_has_finished(tmp_path: Path, frame
 def test_a_save_in_which_every_host_lacks_its_last_rank_is_not_whole(tmp_path: Path, framework: str) -> None:
     layout = LAYOUTS[framework]
     assert not Hosts(tmp_path, layout.name, told=False).is_whole([layout.ranks[0], layout.ranks[2]])
+
+
+def test_a_script_may_give_its_own_sharded_save_the_name_of_a_trainers(tmp_path: Path) -> None:
+    shares = [below("model", files) | below("optim", files) for files in LAYOUTS["DCP"].shares()]
+    hosts = Hosts(tmp_path, "checkpoint-500", told=True)
+    assert hosts.is_whole(shares)
+    del shares[1]["optim/__3_0.distcp"]
+    assert not hosts.is_whole(shares)
 
 
 def test_a_directory_without_files_of_ranks_is_not_a_share(tmp_path: Path) -> None:
