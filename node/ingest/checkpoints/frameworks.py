@@ -406,9 +406,30 @@ def random_states(checkpoint: Checkpoint) -> None:
 
 
 def lightning_metadata(checkpoint: Checkpoint) -> None:
-    """Require `meta.pt`, which Lightning FSDP writes last (lightning/fabric/strategies/fsdp.py), but not DeepSpeed."""
+    """Require the file that Lightning writes last: `meta.pt` with FSDP, and `latest` with DeepSpeed.
+
+    See `save_checkpoint` in lightning/fabric/strategies/fsdp.py and deepspeed.py.
+    """
     if checkpoint.has(".metadata"):
         checkpoint.size_of("meta.pt")
+    if any(map(MODEL.fullmatch, checkpoint.folders.get("checkpoint", ()))):
+        checkpoint.size_of("latest")
+
+
+def optimizer_partitions(checkpoint: Checkpoint) -> None:
+    """DeepSpeed: require optimizer states if `latest` still names an earlier save that has them.
+
+    They are written after the model states. Without this rule, a save that was killed in between would pass at rest.
+    """
+    earlier = checkpoint.read_beside("latest")
+    if any(map(OPTIMIZER.fullmatch, checkpoint.names)) or not 0 <= _number(earlier) < _number(checkpoint.path.name):
+        return
+    try:
+        earlier_names = os.listdir(checkpoint.path.with_name(earlier))
+    except (OSError, ValueError):
+        return
+    if any(map(OPTIMIZER.fullmatch, earlier_names)) and any(map(MODEL.fullmatch, checkpoint.names)):
+        raise IncompleteError("its files *_optim_states.pt are missing")
 
 
 def megatron(checkpoint: Checkpoint) -> None:
@@ -494,7 +515,7 @@ FRAMEWORKS = (
     Framework("Megatron-LM", (megatron, whole), folder=r"iter_\d{7,}", last=r"metadata\.json"),
     Framework(
         "DeepSpeed",
-        (tracked("latest"), whole),
+        (tracked("latest"), optimizer_partitions, whole),
         folder=r"global_step\d+",
         holds=(r"(?:(?:bf16_)?zero_pp_rank_\d+_)?mp_rank_\d+_(?:model|optim)_states\.pt",),
     ),

@@ -251,6 +251,18 @@ def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> 
         tmp_path / "last.ckpt", {"latest": b"checkpoint", "checkpoint/mp_rank_00_model_states.pt": STATE}
     )
     assert (named_writer(folder), lacks(folder)) == ("PyTorch Lightning", "")
+    (folder / "latest").unlink()
+    assert lacks(folder) == "latest is missing"
+
+
+def test_a_deepspeed_save_that_was_killed_before_its_optimizer_states_stays_incomplete(tmp_path: Path) -> None:
+    earlier = write_checkpoint(tmp_path, "DeepSpeed")
+    folder = write_folder(earlier.with_name("global_step200"), {"mp_rank_00_model_states.pt": STATE})
+    set_back(folder, 400)
+    assert lacks(folder) == "its files *_optim_states.pt are missing"
+    for path in earlier.glob("*_optim_states.pt"):  # without ZeRO, the model states include the optimizer's
+        path.unlink()
+    assert lacks(folder) == ""
 
 
 # --- names ---
