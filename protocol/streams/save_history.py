@@ -51,7 +51,8 @@ def cause_between(before: Save, after: Save) -> Cause | None:
         return Cause.ABANDONED
     if _step_fell(before, after):
         return Cause.STEP_FELL
-    if after.terms.job != before.terms.job and after.stated_cause in (Cause.NOT_RESUMED, Cause.STARTED_AGAIN):
+    stated_causes = (Cause.NOT_RESUMED, Cause.UNOBSERVED, Cause.STARTED_AGAIN)
+    if after.terms.job != before.terms.job and after.stated_cause in stated_causes:
         return Cause(after.stated_cause)
     if 2 * after.size <= before.size and before.size:
         return Cause.SHRANK

@@ -22,6 +22,7 @@ class JobStart:
         self._root = registration.path
         self._job = registration.job or {}
         self._reads: Reads | None = None
+        self._has_saved = False
         # The regression that the job's shares record, so that the earlier saves are protected, or "".
         self.cause = Cause.STARTED_AGAIN.value if self._job.get("again") else ""
 
@@ -30,27 +31,38 @@ class JobStart:
 
         A job that saves without such a read has not resumed, so its earlier saves must then be protected.
         """
-        checkpoint = self._job.get("resumes")
-        is_first_host = not self._job.get("host")
-        if not is_first_host or type(checkpoint) is not str or path_problem(checkpoint):
+        checkpoint = self._checkpoint_to_read()
+        if checkpoint is None:
             return
         inside = files_below(os.path.join(self._root, checkpoint), ignore_error)
         paths = (os.path.join(checkpoint, path) for path in inside)
         files = islice((path for path in paths if not is_log(path)), FILES_MAX)
         self._reads = Reads(self._root, dict.fromkeys(files, checkpoint))
 
-    def note_saving(self) -> None:
-        """Note that the job has begun a save. If it has certainly not read the restored one, it has not resumed.
+    def _checkpoint_to_read(self) -> str | None:
+        """Return the path of the restored save, if there is one and this is the job's first host."""
+        checkpoint = self._job.get("resumes")
+        is_first_host = not self._job.get("host")
+        if not is_first_host or type(checkpoint) is not str or path_problem(checkpoint):
+            return None
+        return checkpoint
 
-        Call it before the agent opens any of the new save's files, because that would count as a read.
+    def note_saving(self) -> None:
+        """Note that the job has begun a save. Unless it was seen to read the restored one, that is a regression.
+
+        Call it before the agent opens any of the new save's files, because that would count as a read. An agent that
+        has restarted since the job began has seen no reads.
         """
+        if self._has_saved or self._checkpoint_to_read() is None:
+            return
+        self._has_saved = True
         reads = self._reads
-        self._reads = None
         if reads is not None:
             reads.poll()
-            if not (reads.was_read or reads.is_blind):
-                self.cause = Cause.NOT_RESUMED.value
-            reads.close()
+        if reads is None or not reads.was_read:
+            is_certain = reads is not None and not reads.is_blind
+            self.cause = Cause.NOT_RESUMED.value if is_certain else self.cause or Cause.UNOBSERVED.value
+        self.close()
 
     def close(self) -> None:
         """Stop watching for reads, without a conclusion."""
