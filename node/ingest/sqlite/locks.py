@@ -53,6 +53,17 @@ def is_known_exclusive(fd: int, lock: LockRange) -> bool:
         return False
 
 
+def is_known_locked(fd: int, lock: LockRange) -> bool:
+    """Whether somebody else has any lock on a range. False on a system or file system that cannot tell."""
+    if not AVAILABLE:
+        return False
+    try:
+        kind, _ = holder(fd, lock)
+    except OSError:
+        return False
+    return kind != fcntl.F_UNLCK
+
+
 def try_lock(fd: int, lock: LockRange) -> bool:
     """Lock a range for writing until the descriptor is closed. Return False at once if somebody else has locked it.
 

@@ -17,6 +17,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from node.ingest.pages import PageSet
 from node.ingest.sqlite import journal, locks
 from node.ingest.sqlite.checks import execute
 from node.ingest.sqlite.header import HEADER_BYTES, is_wal_mode
@@ -108,6 +109,11 @@ def copy_files(
             f"{files.path} is locked and has no journal, so it may contain half a transaction; it is copied once it "
             "is unlocked, and `PRAGMA journal_mode=WAL` avoids the wait"
         )
+    if _would_lose_unsalted_commit(files):
+        raise SourceBusyError(
+            f"{files.path} has a commit without checksums in its WAL, which SQLite can write after `ROLLBACK TO`; it "
+            "is copied once its program runs `PRAGMA wal_checkpoint(TRUNCATE)` or closes it"
+        )
     if not files.copy(copy, before, wal_may_grow=wal_may_grow):
         raise InUseElsewhereError(f"{files.path} changed while it was copied; it can be copied once it is idle")
     if journal.names_super_journal(f"{copy}-journal"):
@@ -139,6 +145,22 @@ def _has_own_log(files: DatabaseFiles, found: dict[str, os.stat_result]) -> bool
             return True
         return was_written_last and writer_of(journal_fd) is not OpenState.NONE
     return False
+
+
+def _would_lose_unsalted_commit(files: DatabaseFiles) -> bool:
+    """Whether a running program may see a commit that the recovery of a copy would discard. `wal` explains why."""
+    with open(files.open(""), "rb") as database:
+        if not locks.is_known_locked(database.fileno(), locks.SHARED):
+            return False
+    from node.ingest.sqlite.wal import WalFollower  # numpy is not needed before the first live database
+
+    with closing(WalFollower(files.path, PageSet())) as wal:
+        try:
+            wal.open(files.open("-wal"))
+        except FileNotFoundError:
+            return False
+        wal.poll(deleted=True)  # ignores the wal-index, as the recovery does
+        return wal.has_unsalted_commit
 
 
 def _recover(source: str, temp_file: Path) -> None:

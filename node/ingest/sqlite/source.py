@@ -146,6 +146,7 @@ class DatabaseSource:
         is_same_file = self._open_database()
         first_header = self._read_header()
         was_locked = locks.is_exclusive(self._fd, locks.SHARED)
+        was_connected = locks.is_known_locked(self._fd, locks.SHARED)  # in WAL mode, even an idle connection locks it
 
         # The logs are read between two checks for writes. A write in between counts for this poll and for the next.
         was_written = self._writes.was_written(self._fd) or interval.overlapped_write
@@ -163,7 +164,7 @@ class DatabaseSource:
         # the pages that it read since the last poll.
         if self._uses_wal(wal, header):
             self._check_wal_explains_writes(wal)
-            if not self._is_stable_with_wal(wal):
+            if not self._is_stable_with_wal(wal, was_connected):
                 return False
             are_reads_intact = generation_before == self.wal.generation.number  # only a restart overwrites frames
         else:
@@ -260,10 +261,12 @@ class DatabaseSource:
         if may_have_missed_commit and self._interval.was_written:
             self.gap = True
 
-    def _is_stable_with_wal(self, wal: _WalStatus) -> bool:
+    def _is_stable_with_wal(self, wal: _WalStatus, was_connected: bool) -> bool:
         """Whether this poll has seen one committed state of a database in WAL mode."""
         if wal.continuity is Continuity.RACED:
             return False
+        if wal.is_present and self.wal.has_unsalted_commit and was_connected:
+            return False  # the writer sees a commit that we cannot read; after a crash, SQLite discards that commit
         # Without a commit in the log, the size comes from the database file, which must not be newer than the log.
         has_commit = self.wal.generation.file_pages > 0
         return has_commit or not self._interval.overlapped_write

@@ -8,6 +8,12 @@ it read every earlier commit. One of these conditions suffices:
 - Salt-1 has grown by one, and the end of the previous generation is still in the file, with nothing newer after it.
 - The database file has not been written. SQLite restarts a log only after a checkpoint has copied all of it.
   `DatabaseSource` checks this condition.
+
+Some releases of SQLite, such as 3.40, can write an *unsalted commit* (wal.c). Once a transaction has overwritten one of
+its own frames, `walEncodeFrame` leaves the salts and checksums of new frames zero. At the commit, `walRewriteChecksums`
+fills them in from the overwritten frame onward. If `sqlite3WalSavepointUndo` has moved the end of the log before that
+frame, the frames in between stay zero. The writer's connections see such a commit and all later ones, but a recovery
+discards them. Only a wal-index tells them from leftovers, and `locking_mode=EXCLUSIVE` keeps the index in memory.
 """
 
 from __future__ import annotations
@@ -25,9 +31,11 @@ from node.ingest.sqlite import locks
 from node.ingest.sqlite.wal_format import (
     COMMIT_SIZE_WORD,
     FRAME_CHECKSUM,
+    FRAME_COMMIT_SIZE,
     FRAME_HEADER_BYTES,
     FRAME_SALTS,
     HEADER_BYTES,
+    NO_SALTS,
     PAGE_WORD,
     VERSION,
     WORD_MASK,
@@ -182,6 +190,7 @@ class WalFollower:
         self.fd = -1
         self.inode = 0
         self.generation = Generation(1, None)
+        self.has_unsalted_commit = False  # the last poll had no wal-index, and may have stopped before such a commit
         self.total_frames = 0  # read in all generations
         self._total_commits = 0
 
@@ -233,7 +242,8 @@ class WalFollower:
             if header is not None:
                 index = None  # a restart has reached the index, but not yet the log
         self._follow_restart(header, index)
-        self._read_commits(index.frames if index else None)
+        valid_count = self._read_commits(index.frames if index else None)
+        self.has_unsalted_commit = index is None and self._finds_unsalted_commit(valid_count)
         self._checked.file_bytes = os.fstat(self.fd).st_size
         if self._read_header() != header:
             return Continuity.RACED
@@ -263,13 +273,14 @@ class WalFollower:
     def _decide_continuity(self, index: IndexHeader | None) -> Continuity:
         """End a complete poll: decide whether a commit may have been missed since the last one.
 
-        Commits can be missed only if the log was restarted or is empty. The index's commit count then decides, provided
-        that the same process has had the index open at both polls, because a recovery resets the count. Otherwise the
-        log must not be empty, and the file must have shown the end of each earlier generation.
+        Apart from unsalted commits, commits can be missed only if the log was restarted or is empty. The index's commit
+        count then decides, provided that the same process has had the index open at both polls, because a recovery
+        resets the count. Otherwise the log must not be empty, and the file must have shown the end of each earlier
+        generation.
         """
         is_empty = self.generation.header is None
         was_restarted = self._checked.generation != self.generation.number
-        is_proven = not is_empty and not self._checked.has_unproven_end
+        is_proven = not is_empty and not self._checked.has_unproven_end and not self.has_unsalted_commit
         self._checked.generation = self.generation.number
         self._checked.has_unproven_end = False
 
@@ -321,7 +332,7 @@ class WalFollower:
             return False  # `journal_size_limit` has cut it off
         if not successor.directly_follows(ended):
             return False
-        if next_frame[FRAME_SALTS] in (successor.salts, ended.salts, bytes(8)):
+        if next_frame[FRAME_SALTS] in (successor.salts, ended.salts, NO_SALTS):
             return False  # only a leftover of an older generation, or the end of the file, marks the end
         return self._read_header() == successor  # no further restart has spoiled these reads
 
@@ -367,6 +378,27 @@ class WalFollower:
             position += count
             checksum = (frames[-1][4], frames[-1][5])
             count *= 2
+
+    def _finds_unsalted_commit(self, valid_count: int) -> bool:
+        """Whether the frames after the valid ones may belong to an unsalted commit, or to a commit that follows one.
+
+        An open or rolled-back transaction also leaves frames without salts, but none of them ends a commit. The
+        leftover of an unsalted commit from before a restart does count, because it looks like a new one.
+        """
+        header = self.generation.header
+        if header is None:
+            return False
+        position = valid_count
+        frame = os.pread(self.fd, FRAME_HEADER_BYTES, header.offset(position))
+        follows_unsalted_commit = self.generation.last_commit[FRAME_SALTS] == NO_SALTS  # read with a wal-index
+        if frame[FRAME_SALTS] != NO_SALTS and not follows_unsalted_commit:
+            return False  # the end of the file, a torn frame or a leftover
+        while frame[FRAME_SALTS] in (NO_SALTS, header.salts):
+            if any(frame[FRAME_COMMIT_SIZE]):
+                return True
+            position += 1
+            frame = os.pread(self.fd, FRAME_HEADER_BYTES, header.offset(position))
+        return False
 
     def _indexed_frames(self, header: Header, indexed_frames: int) -> Iterator[list[int]]:
         """Yield the unchecked headers of the frames after our position, up to the number that the wal-index counts.

@@ -23,7 +23,9 @@ WORD_MASK = 0xFFFFFFFF
 PAGE_WORD = 0  # positions among the words of a frame's header
 COMMIT_SIZE_WORD = 1
 FRAME_SALTS = slice(8, 16)  # positions among its bytes
+FRAME_COMMIT_SIZE = slice(4, 8)
 FRAME_CHECKSUM = slice(16, 24)
+NO_SALTS = bytes(8)  # in a frame whose checksum SQLite has postponed (`walEncodeFrame` in wal.c)
 
 Checksum = tuple[int, int]
 

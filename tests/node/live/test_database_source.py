@@ -24,10 +24,12 @@ from hypothesis import strategies as st
 from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks
 from node.ingest.sqlite.activity import Activity
-from node.ingest.sqlite.snapshot import snapshot_database
+from node.ingest.sqlite.offline_copy import copy_quiet
+from node.ingest.sqlite.snapshot import SourceBusyError, snapshot_database
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import copy_unlocked
-from node.ingest.sqlite.wal_format import HEADER_BYTES, Header, valid_frames
+from node.ingest.sqlite.wal import Continuity
+from node.ingest.sqlite.wal_format import FRAME_SALTS, HEADER_BYTES, Header, valid_frames
 from tests.support.live_files import Program, Replicator, program
 
 EXAMPLES = int(os.environ.get("LIVE_EXAMPLES", "40"))
@@ -218,6 +220,68 @@ def test_commits_that_a_checkpoint_has_removed_are_found_by_a_scan(bench: Bench,
     bench.start("WAL", before=f"PRAGMA locking_mode={locking}")
     bench.run(f"{TOUCH.format(1)}; {unseen}")
     bench.check(scans=True)
+
+
+def commit_without_salts(bench: Bench, rows: int = 1) -> None:
+    """Roll back to a savepoint after overwriting spilled frames, and commit this many rows."""
+    spill = f"{fill(200)}; UPDATE games SET moves = randomblob(900) WHERE id > 150"
+    log = Path(f"{bench.path}-wal")
+    end = log.stat().st_size
+    bench.run(f"PRAGMA cache_size=20; BEGIN; SAVEPOINT s; {spill}; ROLLBACK TO s")
+    bench.run(f"PRAGMA cache_size=2000; {fill(rows)}; COMMIT")
+    content = log.read_bytes()
+    frames = [content[at : at + 24] for at in range(end, len(content), 24 + 4096)]
+    commit_at = next(at for at, frame in enumerate(frames) if any(frame[4:8]))
+    if all(any(frame[FRAME_SALTS]) for frame in frames[: commit_at + 1]):
+        pytest.skip("this release of SQLite writes the salts of every commit")
+
+
+@pytest.mark.parametrize("rows", [1, 400], ids=["commit frame without salts", "commit frame with salts"])
+@pytest.mark.parametrize("ending", [f"PRAGMA wal_checkpoint; {fill(600)}", "PRAGMA wal_checkpoint(TRUNCATE)", "close"])
+def test_no_snapshot_omits_an_unsalted_commit(bench: Bench, rows: int, ending: str) -> None:
+    bench.start("WAL", before="PRAGMA locking_mode=EXCLUSIVE")
+    commit_without_salts(bench, rows)
+    for statement in ("SELECT 1", TOUCH.format(1), "PRAGMA wal_checkpoint"):
+        bench.run(statement)
+        assert bench.copy.snapshot(0.02) is Outcome.LOCKED
+    bench.run(ending)
+    bench.check()
+
+
+@pytest.mark.parametrize("locking", ["NORMAL", "EXCLUSIVE"])
+def test_no_copy_of_the_files_omits_an_unsalted_commit(bench: Bench, locking: str) -> None:
+    bench.start("WAL", before=f"PRAGMA locking_mode={locking}")
+    commit_without_salts(bench)
+    with pytest.raises(SourceBusyError, match="without checksums"):
+        copy_quiet(bench.path, bench.folder / "raw", bench.folder / "copy", quiet_seconds=0)
+
+
+@pytest.mark.parametrize("is_read_with_index", [False, True])
+def test_a_deleted_wal_with_an_unsalted_commit_causes_a_scan(bench: Bench, is_read_with_index: bool) -> None:
+    bench.start("WAL")
+    commit_without_salts(bench)
+    if is_read_with_index:
+        bench.check(scans=False)
+    bench.run(TOUCH.format(1))
+    bench.run("close")
+    assert bench.copy.source.wal.poll(deleted=True) is Continuity.UNPROVEN
+    bench.check(scans=True)
+
+
+def test_an_unsalted_commit_of_a_crashed_writer_is_discarded_as_sqlite_does(bench: Bench) -> None:
+    bench.start("WAL", before="PRAGMA locking_mode=EXCLUSIVE")
+    commit_without_salts(bench)
+    bench.writer.crash()
+    copy_quiet(bench.path, bench.folder / "raw", bench.folder / "copy", quiet_seconds=0)
+    bench.check()
+
+
+def test_unsalted_frames_of_a_rolled_back_transaction_delay_no_snapshot(bench: Bench) -> None:
+    bench.start("WAL", before="PRAGMA locking_mode=EXCLUSIVE")
+    bench.run(f"PRAGMA cache_size=5; BEGIN; {fill(100)}; UPDATE games SET tag = randomblob(8); {fill(100)}; ROLLBACK")
+    for _ in range(12):  # the end of the log moves through the leftover frames
+        bench.check(scans=False)
+        bench.run(fill(10))
 
 
 def test_a_checkpoint_while_the_agent_is_down_costs_only_the_changed_pages(bench: Bench) -> None:
