@@ -278,6 +278,8 @@ class Follower:
             source.final = self.log.final
             source.closed = self.log.closed
             self._scan_log_if_due(source, began)
+        # Only a poll that begins after the scheduler has found a reset is certain to see the signs of that reset.
+        discontinued = self._context.ingestor.databases.discontinued.get(self.path)
         frames_before = source.wal.total_frames if isinstance(source, DatabaseSource) else 0
 
         if await self._in_thread(self._shared.quick, tracker.may_have_changes):
@@ -292,6 +294,8 @@ class Follower:
                     await self._snapshot(tracker, began, is_requested)
         else:
             self._note_saved(tracker, began, None)
+        if discontinued is not None and is_requested:
+            await self._resets.preserve_after(discontinued)
 
         if isinstance(source, DatabaseSource):
             self.pacing.adapt_to_wal(source.wal.total_frames - frames_before)
@@ -511,7 +515,6 @@ class Follower:
             return ()
         self._resets.note_changes(tracker, self.head)
         if not self.whole.is_large:
-            self._resets.dismiss_candidates()
             return ()
         return await self._resets.check_if_due(tracker, self._shared.quick, began)
 

@@ -5,6 +5,8 @@ Retention drops old snapshots because newer ones have their rows, which is false
 A check shows only that a reset happened at some time since the rows were sampled. The snapshot before each sign of a
 reset is therefore a *candidate* for the last one with the old rows. A sign may be harmless or come after the reset, so
 the sampled snapshot is kept as well. The copies share their segments.
+
+The scheduler checks a small database, and keeps the whole version that has the sample. This module adds the candidates.
 """
 
 from __future__ import annotations
@@ -48,6 +50,13 @@ class _Candidates:
     def snapshots(self) -> list[Record]:
         return [index for index in (self.before_replacement, self.before_rewrite) if index is not None]
 
+    def dismiss_before(self, version: Record) -> None:
+        """Forget the snapshots that are older than a whole version, whose check has covered them."""
+        if self.before_replacement is not None and self.before_replacement.order < version.order:
+            self.before_replacement = None
+        if self.before_rewrite is not None and self.before_rewrite.order < version.order:
+            self.before_rewrite = None
+
 
 class ResetGuard:
     """Checks one database for resets, and names the snapshots that pruning must spare. Runs on the event loop."""
@@ -57,7 +66,8 @@ class ResetGuard:
         self._name = name
         self._path = path
         self._sampled: Record | None = None  # the newest snapshot with a sample of the database's rows
-        self._candidates = _Candidates()
+        self._candidates = _Candidates()  # the snapshots of a large database, for `check_if_due`
+        self._small_candidates = _Candidates()  # those of a small one, for the check of its next whole version
         self._awaits_checkpoint = False  # a new schema may be only in the WAL, which a check does not read
         self._preserved: list[_Preserved] = []  # until the copies are durable
         self._check_due_at = 0.0
@@ -65,11 +75,12 @@ class ResetGuard:
     def resume(self, parent: Record | None, sampled: Record | None) -> None:
         """Continue a stream. The file may have been replaced since its snapshot `parent`, while nobody followed it."""
         self._sampled = sampled
-        self._candidates.before_replacement = self._candidates.before_replacement or parent
+        candidates = self._candidates_for(parent)
+        candidates.before_replacement = candidates.before_replacement or parent
 
     def note_changes(self, tracker: Tracker, head: Record | None) -> None:
         """Make `head` a candidate if the snapshot that the tracker has just read after it shows a sign of a reset."""
-        candidates = self._candidates
+        candidates = self._candidates_for(head)
         if tracker.was_replaced():
             candidates.before_replacement = candidates.before_replacement or head
         has_new_schema = tracker.has_new_schema()
@@ -77,9 +88,22 @@ class ResetGuard:
             candidates.before_rewrite = candidates.before_rewrite or head
         self._awaits_checkpoint |= has_new_schema
 
-    def dismiss_candidates(self) -> None:
-        """Stop keeping the candidates, for a file whose stream needs no checks."""
-        self._candidates = _Candidates()
+    def _candidates_for(self, index: Record | None) -> _Candidates:
+        """Return the candidates that await the same check as a snapshot, which depends on its database's size."""
+        if index is not None and marks.LARGE_MARK in index.meta:
+            return self._candidates
+        self._dismiss_checked()
+        return self._small_candidates
+
+    def _dismiss_checked(self) -> None:
+        """Forget the candidates of a small database that a later whole version of this writer has continued."""
+        ctx = self._context.core.ctx
+        version = self._context.ingestor.databases.discontinued.get(self._path)
+        if version is None:
+            own = (each for each in ctx.versions(self._name) if ctx.writer(each.origin) == ctx.writer(ctx.node))
+            version = next(own, None)
+        if version is not None:
+            self._small_candidates.dismiss_before(version)
 
     def note_commit(self, index: Record) -> None:
         """Make a new snapshot the one that the next check compares with, if it has a row sample."""
@@ -99,7 +123,18 @@ class ResetGuard:
         view = self._context.core.streams
         self._preserved = [each for each in self._preserved if live_retention.awaits_copy(view, each.copy)]
         originals = [each.original for each in self._preserved]
-        return originals + self._candidates.snapshots()
+        self._dismiss_checked()
+        return originals + self._candidates.snapshots() + self._small_candidates.snapshots()
+
+    async def preserve_after(self, version: Record) -> None:
+        """Keep the candidates that follow a whole version, whose rows the scheduler has found to be gone.
+
+        After a failure the candidates stay, and the next requested snapshot tries again.
+        """
+        self._small_candidates.dismiss_before(version)
+        if await self._preserve_all(self._still_kept(self._small_candidates), taken_label=label_of(version)):
+            self._small_candidates = _Candidates()
+            self._context.ingestor.databases.discontinued.pop(self._path, None)
 
     async def check_if_due(self, tracker: Tracker, threads: Executor, now: float) -> Meta:
         """Check whether the database was recreated, and if so keep its old content under a new name.
@@ -133,14 +168,14 @@ class ResetGuard:
         """Return the candidates that can be copied. A user may have deleted the others."""
         return [index for index in candidates.snapshots() if self._context.core.streams.whole(index)]
 
-    async def _preserve_all(self, snapshots: list[Record]) -> bool:
+    async def _preserve_all(self, snapshots: list[Record], taken_label: str = "") -> bool:
         """Record each distinct snapshot under a name of its own, newest first. Return whether all of that succeeded."""
         by_label: dict[str, Record] = {}
         for snapshot in sorted(snapshots, key=lambda index: index.order):
             if snapshot in by_label.values():
                 continue
             label = label_of(snapshot)
-            if label in by_label:  # an earlier one is from the same second
+            if label in by_label or label == taken_label:  # an earlier one is from the same second
                 label += f"-{len(by_label) + 1}"
             by_label[label] = snapshot
         results = [await self._preserve(snapshot, label) for label, snapshot in reversed(by_label.items())]

@@ -160,6 +160,32 @@ def test_the_rows_of_a_large_database_are_kept_after_a_reset_in_place(reset: str
         no_faults(fleet)
 
 
+@pytest.mark.parametrize("first_to_see_it", ["the stream", "a whole version"])
+def test_the_last_snapshot_of_a_small_database_is_kept_when_it_is_recreated(first_to_see_it: str) -> None:
+    with running(snapshot_seconds_min=600) as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {PLAY}")
+        fleet.until((fleet.nodes["b"].root / f"peers/a/{PATH}").exists, "b has a whole version", GENEROUS_SECONDS)
+        acknowledged(fleet)
+
+        def is_streamed() -> None:
+            dump = writer.run("dump")
+            fleet.until(lambda: dump_of(fetched(fleet, "b", NAME)) == dump, "b has a snapshot", GENEROUS_SECONDS)
+
+        writer.run(PLAY)
+        is_streamed()
+        old = writer.run("dump")
+        with stopped(fleet, "a"):
+            writer.run("close")
+            writer.path.unlink()
+            writer.run(f"{CREATE}; {PLAY}")
+        if first_to_see_it == "the stream":
+            is_streamed()
+        acknowledged(fleet)
+        keeps_apart(fleet, old)
+        no_faults(fleet)
+
+
 def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
     """One is a log, and the other a database with a rollback journal."""
     rented = {**HOSTS["a"], "ephemeral": True, "issuer": False, "flush_seconds": GENEROUS_SECONDS}

@@ -70,6 +70,8 @@ class SnapshotScheduler:
         self._databases: dict[str, Database] = {}  # by path
         self._database_added = asyncio.Event()  # lets `run` sleep while there is no database
         self._detectors: dict[str, ResetDetector] = {}  # by path; kept when a database is deleted
+        # By path, the newest whole version before a reset, until the stream has kept its later snapshots of those rows.
+        self.discontinued: dict[str, Record] = {}
         self.until_seconds = math.inf  # the loop time by which every snapshot must have ended
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="snapshot")
 
@@ -145,6 +147,7 @@ class SnapshotScheduler:
         database = self._databases.get(path)
         if database is None:
             return False
+        has_stream = has_stream or path in self.discontinued  # the version after a reset does not end the stream
         continues_own_stream = has_stream and self.is_responsible_for(path)
 
         def decide_from_disk() -> bool:
@@ -343,7 +346,17 @@ class SnapshotScheduler:
         is_preexisting = False
         if not database.live:
             is_preexisting = await loop.run_in_executor(self._threads, self._is_preexisting, database.path)
+        self._tell_stream_of_reset(database, copy.reset)
         self._record_version(database, copy, is_preexisting)
+
+    def _tell_stream_of_reset(self, database: Database, reset: ResetCheck) -> None:
+        """After a reset, make the stream keep its snapshots of the old database that follow the last whole version."""
+        if not reset.apart:
+            return
+        version, _ = reset.apart[0]
+        if any(head.order > version.order for head in self._stream_heads(self._name(database))):
+            self.discontinued.setdefault(database.path, version)
+            self._ingestor.live.ask(database.path)
 
     def _may_lock(self, database: Database, now: float) -> bool:
         """Return whether to copy through SQLite, whose locks can block the database's writer.
