@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Literal
 
@@ -102,6 +103,38 @@ def included_entries(
                 yield path, entry, scope
     finally:
         os.close(fd)
+
+
+def excluded_below(root: str, top: str, outer: Scope) -> set[str]:
+    """Return the excluded files and directories below `top`, without the contents of those directories.
+
+    Nothing counts as excluded in a directory that cannot be read, which the scan reports.
+    """
+    excluded: set[str] = set()
+    stack = [(top, outer)]
+    while stack:
+        folder, inherited = stack.pop()
+        with suppress(OSError):
+            excluded |= _excluded_in(root, folder, inherited, stack)
+    return excluded
+
+
+def _excluded_in(root: str, folder: str, outer: Scope, subfolders: list[tuple[str, Scope]]) -> set[str]:
+    """Return a directory's excluded entries, and add its other subdirectories to `subfolders`. Raises OSError."""
+    excluded = set()
+    fd = os.open(os.path.join(root, folder), FOLDER_FLAGS)
+    try:
+        scope = scope_in(outer, folder, fd)
+        for entry in list(os.scandir(fd)):
+            path = joined(folder, entry.name)
+            is_folder = entry.is_dir(follow_symlinks=False)
+            if exclusion(scope, path, is_folder, fd):
+                excluded.add(path)
+            elif is_folder:
+                subfolders.append((path, scope))
+    finally:
+        os.close(fd)
+    return excluded
 
 
 def _contains(folder_fd: int, name: str, inside: str) -> bool:

@@ -6,13 +6,12 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from node.ingest.stability import is_database
 from node.watch.access import Access
-from node.watch.exclusions import Scope, exclusion, scope_in
+from node.watch.exclusions import Scope, excluded_below, exclusion, scope_in
 from node.watch.paths import parent_of
 from protocol.errors import Code, Reason, code_of
 from storage.archive.tree import clamp_time_ns
@@ -114,25 +113,10 @@ class Scanner:
         return changes
 
     def excluded_in(self, top: str) -> set[str]:
-        """Return the excluded files and directories below a directory whose parent has been scanned, relative to it.
-
-        Nothing counts as excluded in a directory that cannot be read, which the scan reports.
-        """
-        excluded = set()
+        """Return the excluded paths below a directory whose parent has been scanned, relative to that directory."""
         inherited = self._scopes.get(parent_of(top), ()) if top else ()
-        stack = [(top, inherited)]
-        while stack:
-            folder, outer = stack.pop()
-            with suppress(OSError), self._access.folder(folder) as fd:
-                scope = scope_in(outer, folder, fd)
-                for entry in list(os.scandir(fd)):
-                    path = joined(folder, entry.name)
-                    is_folder = entry.is_dir(follow_symlinks=False)
-                    if exclusion(scope, path, is_folder, fd) or path in self._agent_folders:
-                        excluded.add(path.removeprefix(f"{top}/"))
-                    elif is_folder:
-                        stack.append((path, scope))
-        return excluded
+        paths = excluded_below(self._access.root, top, inherited)
+        return {path.removeprefix(f"{top}/") for path in paths}
 
     def _begin_full_scan(self) -> None:
         """Forget the secrets, which the scan finds again, and the ignore rules of directories that were removed."""
