@@ -90,20 +90,20 @@ def is_behind(path: str, other: str) -> bool:
     If two counters disagree, neither is behind. A trainer may count its batches from zero in each epoch, or its epochs
     from zero in each attempt, so `epoch1_batch100.pt` may precede or follow `epoch0_batch900.pt`.
     """
-    ours, theirs = _counts(path), _counts(other)
+    ours, theirs = counts_in(path), counts_in(other)
     is_comparable = len(ours) == len(theirs) and series_key(path) == series_key(other)
     return is_comparable and ours != theirs and all(map(operator.le, ours, theirs))
 
 
 def is_same_step(path: str, other: str) -> bool:
     """Whether two checkpoints have the same step, and the same epoch if both names state one."""
-    ours, theirs = _counts(path), _counts(other)
+    ours, theirs = counts_in(path), counts_in(other)
     return bool(ours) and (ours == theirs if len(ours) == len(theirs) else ours[:1] == theirs[:1])
 
 
-def progress_in(path: str) -> tuple[int, ...]:
-    """Return the numbers in a path that say how far a training is: its steps, epochs and stages, but not its rank."""
-    return *_counts(path), *map(int, _STAGE.findall(path.lower()))
+def stages_in(path: str) -> tuple[int, ...]:
+    """Return the numbers of the stages, phases and rounds in a path."""
+    return tuple(map(int, _STAGE.findall(path.lower())))
 
 
 def is_setting(path: str) -> bool:
@@ -126,7 +126,7 @@ def newest_of(saved_ns: Mapping[str, int]) -> str | None:
     checkpoint is behind the other, and between series whose names are equally suitable.
     """
     heads: dict[str, str] = {}
-    for path in sorted(saved_ns, key=lambda path: (saved_ns[path], _counts(path), path)):
+    for path in sorted(saved_ns, key=lambda path: (saved_ns[path], counts_in(path), path)):
         series = series_key(path)
         if not is_behind(path, heads.get(series, path)):
             heads[series] = path
@@ -155,7 +155,7 @@ def _suitability(path: str) -> tuple[bool, ...]:
 
 
 @lru_cache(maxsize=4096)
-def _counts(path: str) -> tuple[int, ...]:
+def counts_in(path: str) -> tuple[int, ...]:
     """Return the step of a checkpoint, and the other counts of epochs and batches in its path."""
     step = step_of(path)
     if step is None:

@@ -8,57 +8,62 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
+from heapq import nlargest
 
 from node.run.plain_checkpoints import STEPS_MAX
+from node.run.ranking import CANDIDATES_MAX, is_named_best
 from node.watch.checkpoints import Found
-from protocol.steps import is_behind, newest_of, progress_in
+from protocol.steps import counts_in, is_behind, is_same_step, newest_of, series_key, stages_in
 
 
 def mark_of(path: str) -> str:
-    """Return the number of counters in a path and a hash of them. A host's note has no room for the paths."""
-    counters = progress_in(path)
-    return f"{len(counters)}:{blake2b(repr(counters).encode(), digest_size=4).hexdigest()}"
-
-
-def are_comparable(marks_by_host: Sequence[list[str]]) -> bool:
-    """Whether all hosts have names with equally many counters. Otherwise, only their step numbers can be compared."""
-    counter_counts = [{mark.partition(":")[0] for mark in marks} for marks in marks_by_host]
-    return bool(set.intersection(*counter_counts))
+    """Return a hash of the progress in a path. A host's note has no room for the paths themselves."""
+    return blake2b(repr((counts_in(path), stages_in(path))).encode(), digest_size=4).hexdigest()
 
 
 def marks_of(checkpoints: Sequence[Found]) -> list[str]:
     """Return the marks of the newest numbered checkpoints, newest first."""
     saved_ns = {found.path: found.saved_ns for found in checkpoints if found.step is not None}
-    mark_by_path = {path: mark_of(path) for path in saved_ns}
     marks: list[str] = []
     while len(marks) < STEPS_MAX and (newest := newest_of(saved_ns)) is not None:
-        marks.append(mark_by_path[newest])
-        saved_ns = {path: time_ns for path, time_ns in saved_ns.items() if mark_by_path[path] != marks[-1]}
+        marks.append(mark_of(newest))
+        recent = nlargest(CANDIDATES_MAX, saved_ns, key=saved_ns.__getitem__)  # each place takes a pass over them
+        saved_ns = {path: saved_ns[path] for path in recent if mark_of(path) != marks[-1]}
     return marks
 
 
 def common_mark(marks_by_host: Sequence[list[str]]) -> str | None:
-    """Return the newest mark that every host has, or None.
+    """Return the newest mark of the host that lags, if all hosts have it. Their names may also not be comparable.
 
-    Phases without numbers, such as `pretrain` and `finetune`, can share a mark. It is then old on a host that lags, so
-    each mark counts with its oldest position on any host.
+    Phases without numbers, such as `pretrain` and `finetune`, can share a mark. It is then old on the host that lags,
+    so each mark counts with its oldest position on any host.
     """
-    first, *others = marks_by_host
-    common = [mark for mark in first if all(mark in marks for marks in others)]
+    newest = [marks[0] for marks in marks_by_host if marks]
+    common = [mark for mark in newest if all(mark in marks for marks in marks_by_host)]
     return min(common, key=lambda mark: max(marks.index(mark) for marks in marks_by_host), default=None)
 
 
 def later_than_mark(checkpoints: Sequence[Found], mark: str) -> set[str]:
-    """Return the paths of the numbered checkpoints that follow the agreed one, and that a trainer would prefer."""
-    numbered = [found for found in checkpoints if found.step is not None]
-    agreed_ns = {found.path: found.saved_ns for found in numbered if mark_of(found.path) == mark}
-    agreed = newest_of(agreed_ns)
+    """Return the paths of the numbered checkpoints that follow the agreed one, and that a trainer would prefer.
+
+    A file is compared with the agreed step's file of its own series, such as `optim_200.pt`, if there is one.
+    """
+    by_path = {found.path: found for found in checkpoints if found.step is not None}
+    agreed = newest_of({path: found.saved_ns for path, found in by_path.items() if mark_of(path) == mark})
     if agreed is None:
         return set()
-    later = set()
-    for found in numbered:
-        if found.path in agreed_ns or is_behind(found.path, agreed):
-            continue
-        if is_behind(agreed, found.path) or found.saved_ns > agreed_ns[agreed]:
-            later.add(found.path)
-    return later
+    folder = agreed.rpartition("/")[0]
+    same_step = {path for path in by_path if is_same_step(path, agreed) and stages_in(path) == stages_in(agreed)}
+    beside = {series_key(path): by_path[path] for path in sorted(same_step) if path.rpartition("/")[0] == folder}
+    others = [found for path, found in by_path.items() if path not in same_step]
+    return {found.path for found in others if _follows(found, beside.get(series_key(found.path), by_path[agreed]))}
+
+
+def _follows(found: Found, agreed: Found) -> bool:
+    """Whether a checkpoint comes after the agreed one. The save time decides only if the names cannot."""
+    if is_behind(agreed.path, found.path):
+        return True
+    is_earlier_best = is_named_best(found.path) and (found.step or 0) < (agreed.step or 0)
+    if is_behind(found.path, agreed.path) or is_earlier_best:
+        return False
+    return found.saved_ns > agreed.saved_ns

@@ -10,7 +10,7 @@ from typing import Any
 
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.restore.source import Source
-from node.run.own_steps import are_comparable, common_mark
+from node.run.own_steps import common_mark
 from node.run.plain_checkpoints import UNNUMBERED
 from node.run.rendezvous import Note
 from node.run.resume import RETRY_SECONDS, Resumption
@@ -29,7 +29,7 @@ class ResumePoint:
     saves: tuple[str, ...] = ()  # the ids of one step's saves
     snapshot: str = ""  # the first host's, whose newest checkpoints every host copies
     step: int | None = None  # each host has its own checkpoint of this step, and moves later ones aside
-    mark: str = ""  # in place of `step`, if the hosts have offered comparable marks
+    mark: str = ""  # in place of `step`, if the hosts have a mark in common
 
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for the first host's note. Other releases tell the cases apart by which key is present."""
@@ -109,16 +109,11 @@ class Chooser:
         numbered = [set(offer.steps) - {UNNUMBERED} for offer in counted]
         if not any(numbered):
             return LOCAL_FILES
-        marks_by_host = [offer.marks for offer in counted]
-        if are_comparable(marks_by_host):
-            if mark := common_mark(marks_by_host):
-                return ResumePoint(mark=mark)
-            step_count = len({mark for marks in marks_by_host for mark in marks})
-        else:
-            if common := set.intersection(*numbered):
-                return ResumePoint(step=max(common))
-            step_count = len(set.union(*numbered))
-        if step_count > 1 and not self.resumption.force:
+        if mark := common_mark([offer.marks for offer in counted]):
+            return ResumePoint(mark=mark)
+        if common := set.intersection(*numbered):  # the hosts name their files differently, or run an older release
+            return ResumePoint(step=max(common))
+        if len(set.union(*numbered)) > 1 and not self.resumption.force:
             why = "its hosts have no step in common; let the script keep at least two checkpoints"
             raise self.resumption.unavailable_error(why)
         return BEFORE_FIRST_STEP

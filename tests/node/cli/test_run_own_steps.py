@@ -38,6 +38,9 @@ def choice_of(hosts, tmp_path, older_hosts=()):
         ("step100.pt", "step200.pt"),
         ("rank{}/step100.pt rank{}/step200.pt", "rank{}/step300.pt rank{}/step400.pt"),
         ("optim_100.pt model_100.pt", "optim_200.pt model_200.pt"),
+        ("model_step100.pt optim_100.pt", "model_step200.pt optim_200.pt"),
+        ("stage{}/step100.pt", "stage{}/step200.pt"),
+        ("init_step0.pt stage{}/step100.pt", "stage{}/step200.pt"),
         ("stage1/step5000.pt stage2/step100.pt", "stage2/step200.pt"),
         ("stage1/step100.pt stage1/step5000.pt", "stage2/step100.pt"),
         ("pretrain/step200.pt pretrain/step4000.pt pretrain/step5000.pt finetune/step100.pt", "finetune/step200.pt"),
@@ -52,18 +55,27 @@ def test_all_hosts_resume_from_the_last_save_that_they_share(tmp_path, shared, a
         later = _later_paths(checkpoints, point)
         assert later == (set() if host == lagging else {found.path for found in saved(ahead, host)})
         left = {found.path: found.saved_ns for found in checkpoints if found.path not in later}
-        assert newest_of(left) == saved(shared, host)[-1].path
+        models = [found.path for found in saved(shared, host) if "optim" not in found.path]
+        assert newest_of(left) == models[-1]
 
 
-def test_the_step_decides_if_a_copy_has_changed_the_modification_times(tmp_path):
-    hosts = [saved("step1000.pt step1100.pt step900.pt", 0), saved("step1000.pt step900.pt", 1)]
+@pytest.mark.parametrize(
+    ("ahead", "lagging", "later"),
+    [
+        ("step1000.pt step1100.pt step900.pt", "step1000.pt step900.pt", {"step1100.pt"}),
+        ("optim_300.pt model_200.pt optim_200.pt optim_100.pt", "model_200.pt", {"optim_300.pt"}),
+        ("step200.pt best_step100.pt", "step200.pt", set()),
+    ],
+)
+def test_the_step_decides_if_the_modification_times_are_out_of_order(tmp_path, ahead, lagging, later):
+    hosts = [saved(ahead, 0), saved(lagging, 1)]
     point = choice_of(hosts, tmp_path)
-    assert [_later_paths(checkpoints, point) for checkpoints in hosts] == [{"step1100.pt"}, set()]
+    assert [_later_paths(checkpoints, point) for checkpoints in hosts] == [later, set()]
 
 
-def test_equal_steps_of_different_epochs_are_not_in_common(tmp_path):
+def test_hosts_without_a_step_in_common_are_refused(tmp_path):
     with pytest.raises(CommandError, match="no step in common"):
-        choice_of([saved("epoch1_batch100.pt", 0), saved("epoch0_batch100.pt", 1)], tmp_path)
+        choice_of([saved("step200.pt", 0), saved("step100.pt", 1)], tmp_path)
 
 
 def test_a_job_with_an_older_release_agrees_on_a_number(tmp_path):
@@ -72,7 +84,7 @@ def test_a_job_with_an_older_release_agrees_on_a_number(tmp_path):
 
 
 def test_hosts_whose_names_have_different_counters_agree_on_a_number(tmp_path):
-    hosts = [saved("epoch1-step100.pt epoch1-step200.pt", 0), saved("step100-state.pt", 1)]
+    hosts = [saved("init_step0.pt epoch1-step100.pt epoch1-step200.pt", 0), saved("init_step0.pt step100.pt", 1)]
     assert choice_of(hosts, tmp_path) == ResumePoint(step=100)
 
 
