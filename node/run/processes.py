@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import signal
 import struct
 from collections.abc import Collection, Iterable, Iterator
@@ -16,6 +17,8 @@ from dataclasses import dataclass
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
 DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python
+BASH_SCRIPT = "fd/255"  # bash keeps its script open under this number (shell.c, `open_shell_script`)
+SCRIPT_BYTES_MAX = 1 << 16  # that are searched for a trap; job scripts are far shorter
 PF_EXITING = 0x4  # linux/sched.h
 # linux/pidfd.h, from Linux 6.15
 PIDFD_GET_INFO = 0xC040FF0B
@@ -43,13 +46,17 @@ class Process:
         """Whether the process has a handler for a signal."""
         return bool(self.handled >> (number - 1) & 1)
 
-    @property
-    def may_only_trap_exit(self) -> bool:
-        """Whether this is a shell that catches every fatal signal, as bash does to run an EXIT trap before it dies.
+    def dies_after_exit_trap(self, number: int) -> bool:
+        """Whether this is a shell that catches a signal only to run its EXIT trap before it dies.
 
-        See `initialize_terminating_signals` in bash's sig.c. Scripts do not trap SIGVTALRM themselves.
+        bash then catches every fatal signal (sig.c, `initialize_terminating_signals`), even SIGVTALRM, which no script
+        traps. Only the script's text shows whether it also has a trap for this signal.
         """
-        return self.handles(signal.SIGVTALRM) and self.is_shell
+        if not (self.handles(signal.SIGVTALRM) and self.is_shell):
+            return False
+        name = signal.Signals(number).name.removeprefix("SIG")
+        trap = re.compile(rf"\btrap\b.*(?:{name}|\s{number:d}\b)".encode(), re.IGNORECASE)
+        return not any(trap.search(_start_of(f"/proc/{self.pid}/{file}")) for file in ("cmdline", BASH_SCRIPT))
 
     @property
     def is_shell(self) -> bool:
@@ -92,10 +99,9 @@ class ProcessTree:
         process = self._by_pid.get(pid)
         if process is None or not depth:
             return []
-        if process.handles(number) and not process.may_only_trap_exit:
+        if process.handles(number) and not process.dies_after_exit_trap(number):
             return [pid]
-        below = [found for child in self.children(pid) for found in self.handlers(child.pid, number, depth - 1)]
-        return [pid] if process.handles(number) and not below else below
+        return [found for child in self.children(pid) for found in self.handlers(child.pid, number, depth - 1)]
 
     def recipients(self, pid: int, number: int, depth: int = DEPTH_MAX) -> list[int]:
         """Return the processes to signal, so that the program that `pid` runs receives the signal.
@@ -112,6 +118,15 @@ class ProcessTree:
             for child in self.children(pid):
                 found += self.recipients(child.pid, number, depth - 1)
         return found
+
+
+def _start_of(path: str) -> bytes:
+    """Return the beginning of a regular file, or nothing. Reading a pipe would take the text from its shell."""
+    with suppress(OSError):
+        if os.path.isfile(path):
+            with open(path, "rb") as file:
+                return file.read(SCRIPT_BYTES_MAX)
+    return b""
 
 
 def send_signal(number: int, pids: Iterable[int]) -> None:

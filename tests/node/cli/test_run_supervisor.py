@@ -111,11 +111,14 @@ def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> Non
         assert rest(process) == ["got 10", "saved", "cleanup", "ended 0 preempted"]
 
 
-def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Path) -> None:
-    script = 'trap "echo cleanup" EXIT; trap "echo requeue; exit" USR1; echo ready; while sleep 0.05; do :; done'
-    with supervised(["bash", "-c", script], tmp_path / "notice") as process:
+@pytest.mark.parametrize("is_file", [False, True])
+def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Path, is_file: bool) -> None:
+    script = 'trap "echo cleanup" EXIT\ntrap \'echo requeue; kill -USR1 $!\' USR1\n"$@" & wait; wait'
+    (tmp_path / "job.sh").write_text(script)
+    shell = ["bash", str(tmp_path / "job.sh")] if is_file else ["bash", "-c", script, "-"]
+    with supervised([*shell, *trainer("SIGUSR1")], tmp_path / "notice") as process:
         process.send_signal(signal.SIGUSR1)
-        assert rest(process) == ["requeue", "cleanup", "ended 0 preempted"]
+        assert rest(process) == ["requeue", "got 10", "saved", "cleanup", "ended 0 preempted"]
 
 
 def test_sigusr1_becomes_the_notice_signal_if_nothing_handles_it(tmp_path: Path) -> None:
