@@ -134,7 +134,7 @@ class KillMonitor:
         self._next_read_at = 0.0
         self._saw_kill = False  # of any process of the command
         self._has_recorded = False
-        self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and were all killed
+        self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and all died of an ABRUPT signal
 
     def add_child(self, pid: int) -> None:
         """Track the command's first process, so that its death is noticed even before the first survey."""
@@ -283,7 +283,8 @@ class KillMonitor:
             killed = {pid for pid in possible_writers if self._was_killed_during(pid, write)}
             if killed:
                 unclosed.append(path)
-            if killed and killed == write.writers and self.activity.checkpoint_of(path):
+            crashed = {pid for pid in killed if os.WTERMSIG(self._exit_status(pid)) in ABRUPT}
+            if crashed and crashed == write.writers and self.activity.checkpoint_of(path):
                 self._killed_saves.add(path)
         for pid in exited:
             status = self._exit_status(pid)

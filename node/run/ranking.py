@@ -15,6 +15,7 @@ RANKED_MAX = 16  # each place takes a pass over the candidates; the rest follow 
 CANDIDATES_MAX = 1_000  # for the places after the first; a directory may have a million files in a checkpoint's format
 
 _DIGITS = re.compile(r"[0-9]+")
+_EXPORTS = re.compile(r"best|export|weights|ema|final|models")  # a directory of weights that is no phase of its own
 _BEST = re.compile(r"best", re.IGNORECASE)
 
 
@@ -86,7 +87,8 @@ def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> b
     other_folder, _, other_name = series_key(other.path).rpartition("/")
     if weights_folder == other_folder:
         return True
-    if weights_name == other_name and (other.step or 0) > (weights.step or 0):
+    had_higher_step = weights_name == other_name and (other.step or 0) > (weights.step or 0)
+    if had_higher_step and not _EXPORTS.search(weights_folder):
         return False
     differ_only_in_numbers = _DIGITS.sub("", weights_folder) == _DIGITS.sub("", other_folder)
     return not differ_only_in_numbers

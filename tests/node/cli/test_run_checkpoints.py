@@ -74,6 +74,8 @@ def test_the_choice_of_a_checkpoint(tmp_path: Path, files: str, globs: list[str]
         ("step100.pt", "step9000.pt", b"exp_avg", True),
         ("full/step100.pt", "weights/step200.pt", b"", False),
         ("full/step5000.pt", "weights/epoch3.pt", b"", False),
+        ("ckpt/step5000.pt", "best/step3000.pt", b"", False),
+        ("ckpt/model_5000.pt", "export/model_3.pt", b"", False),
         ("pretrain/step5000.pt", "finetune/step200.pt", b"", True),
     ],
 )

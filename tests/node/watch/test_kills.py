@@ -78,6 +78,13 @@ CASES = {
         ),
         set(),
     ),
+    "a save whose writer the command terminated afterwards": (
+        python(
+            "worker = os.fork() or (begin('model.ckpt'), time.sleep(60))\n"
+            "time.sleep(0.5); os.kill(worker, 15); time.sleep(0.3)"
+        ),
+        set(),
+    ),
     "binary after a line of JSON": (python("f = begin('a', b'{}\\n\\0\\1'); die()"), {"a"}),
 }
 
