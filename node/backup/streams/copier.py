@@ -52,6 +52,8 @@ class StreamCopier:
         """
         await self._store_controls()
         epochs, done, whole = self._view.epochs(self.stream), 0, True
+        # A retirement from during the upload may cover the snapshot itself, and a restore would then skip it.
+        retirements = planning.retirements_of(self._view, self.stream, epochs)
         known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
         for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
             if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
@@ -65,9 +67,7 @@ class StreamCopier:
             except (NoBytesError, BlobChangedError):
                 whole = False
                 continue
-            snapshot = Snapshot(
-                tuple(records), bundles, planning.ancestry(self._view, self.stream, epochs, records[-1])
-            )
+            snapshot = Snapshot(tuple(records), bundles, planning.ancestry(retirements, epochs, records[-1]))
             await self._in_thread(partial(self.archive.add_snapshot, snapshot))
             await self._store_controls()
             self._uploaded.difference_update(map(snapshot.key_of, records))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from node.backup.streams.archive import Inventory
 from protocol.composites import Numbers, needs_of, position_of, retirement_name
@@ -29,9 +29,15 @@ def lacking(epochs: Epochs, inventory: Inventory, is_reachable: Callable[[Record
             yield [*(epochs[name].records[number] for number in needs_of(index) or ()), index]
 
 
-def ancestry(view: StreamView, stream: str, epochs: Epochs, index: Record) -> tuple[Record, ...]:
+def retirements_of(view: StreamView, stream: str, epochs: Epochs) -> dict[str, Record]:
+    """Return the present retirement record of each epoch that has one."""
+    records = {name: view.ctx.current(retirement_name(stream, name)) for name in epochs}
+    return {name: record for name, record in records.items() if record is not None}
+
+
+def ancestry(retirements: Mapping[str, Record], epochs: Epochs, index: Record) -> tuple[Record, ...]:
     """Return the retirements that a new node needs to trace a snapshot back to all its ancestors that are kept."""
     chain = [name for name in pruning.ancestors(epochs, position_of(index.name)) if name in epochs]
     while chain and not epochs[chain[-1]].records:
         chain.pop()
-    return tuple(filter(None, (view.ctx.current(retirement_name(stream, name)) for name in chain)))
+    return tuple(retirements[name] for name in chain if name in retirements)
