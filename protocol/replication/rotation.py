@@ -234,7 +234,9 @@ class Rotation:
 
     def _is_rotated_out(self, record: Record) -> bool:
         versions, keep = self.ctx.versions(record.name), self.series.kept(record)
-        if UNDELETED_MARK in record.meta or series_in(record) is None:
+        if UNDELETED_MARK in record.meta:
+            return False
+        if series_in(record) is None:  # a name with a `~` has successors, but no step to look for on the disk
             return False
         if not keep or record.conflict_of or not versions or versions[0].key != record.key:
             return False
