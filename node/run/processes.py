@@ -50,12 +50,13 @@ class Process:
         """Whether this is a shell that catches a signal only to run its EXIT trap before it dies.
 
         bash then catches every fatal signal (sig.c, `initialize_terminating_signals`), even SIGVTALRM, which no script
-        traps. Only the script's text shows whether it also has a trap for this signal.
+        traps. Only the script's text shows whether it also has a trap for this signal. A sourced file is not searched.
         """
         if not (self.handles(signal.SIGVTALRM) and self.is_shell):
             return False
         name = signal.Signals(number).name.removeprefix("SIG")
-        trap = re.compile(rf"\btrap\b.*(?:{name}|\s{number:d}\b)".encode(), re.IGNORECASE)
+        # Any line but a comment, such as `#SBATCH --signal=B:USR1`, may be part of a trap.
+        trap = re.compile(rf"^(?![ \t]*#).*(?:{name}|\btrap\b.*\s{number:d}\b)".encode(), re.IGNORECASE | re.MULTILINE)
         return not any(trap.search(_start_of(f"/proc/{self.pid}/{file}")) for file in ("cmdline", BASH_SCRIPT))
 
     @property

@@ -105,7 +105,7 @@ def test_user_signals_pass_a_launcher_that_they_would_kill(tmp_path: Path) -> No
 
 
 def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> None:
-    script = ["bash", "-c", 'trap "echo cleanup" EXIT; "$@"', "-"]
+    script = ["bash", "-c", 'true\n#SBATCH --signal=B:USR1\ntrap "echo cleanup" EXIT; "$@"', "-"]
     with supervised([*script, *trainer("SIGUSR1")], tmp_path / "notice") as process:
         process.send_signal(signal.SIGUSR1)
         assert rest(process) == ["got 10", "saved", "cleanup", "ended 0 preempted"]
@@ -113,7 +113,7 @@ def test_sigusr1_passes_a_script_that_only_traps_its_exit(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("is_file", [False, True])
 def test_sigusr1_reaches_a_script_that_traps_it_as_well_as_its_exit(tmp_path: Path, is_file: bool) -> None:
-    script = 'trap "echo cleanup" EXIT\ntrap \'echo requeue; kill -USR1 $!\' USR1\n"$@" & wait; wait'
+    script = 'trap "echo cleanup" EXIT\ntrap \'echo requeue\nkill -10 $!\n\' USR1\n"$@" & wait; wait'
     (tmp_path / "job.sh").write_text(script)
     shell = ["bash", str(tmp_path / "job.sh")] if is_file else ["bash", "-c", script, "-"]
     with supervised([*shell, *trainer("SIGUSR1")], tmp_path / "notice") as process:
