@@ -66,7 +66,8 @@ class ChangeReader:
             pacing.note_read(path)
             return
         read_seconds = time.monotonic() - began
-        if pacing.has_failed(path):
+        delays_save = self._settings.urgent and bool(self._update.checkpoints)  # as after a preemption notice
+        if pacing.has_failed(path) and not delays_save:
             self._deadline += read_seconds
         pause_seconds = pacing.note_failed_read(path, failure.why, read_seconds)
         self._update.defer(path, failure.why, max(failure.seconds, pause_seconds))

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from node.ingest.checkpoints.frameworks import Framework, is_temp_file
-from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.ingest.checkpoints.names import is_log_in_checkpoint, may_be_save
 from node.watch.checkpoints import NEVER_FINISHED, framework_with, is_cut_off
 from node.watch.paths import is_within, parent_of, with_parents
@@ -21,7 +20,9 @@ from node.watch.scan import FolderChanges
 from node.watch.settings import Settings
 from node.watch.update import Update
 from protocol.errors import Code, Reason
-from storage.snapshots.listing import Listing
+from storage.archive.tree import clamp_time_ns
+from storage.snapshots.entries import Entry
+from storage.snapshots.listing import Listing, joined
 
 LACKS_FILES = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it lacks files that its previous save had")
 
@@ -54,8 +55,7 @@ class FormerCheckpoints:
         for path in plain & index.checkpoints.keys():
             since = earlier.get(path, now)
             is_overwritten = self._is_overwritten(path, checkpoints, folders)
-            wait_seconds = settings.incomplete_seconds if is_overwritten else INCOMPLETE_SECONDS
-            if not self._is_kept(path, is_overdue=now >= since + wait_seconds):
+            if not self._is_kept(path, is_overdue=now >= since + settings.incomplete_seconds):
                 del index.checkpoints[path]
                 self._listing.changed = True
                 continue
@@ -80,8 +80,17 @@ class FormerCheckpoints:
         incomplete.remove(path)
         self._listing.changed = True
         for entry in self._listing.below(path):
-            if entry.type == "f" and may_be_save(entry.path) and is_cut_off(Path(self._root, entry.path)):
+            if entry.type == "f" and may_be_save(entry.path) and self._may_be_cut_off(entry):
                 incomplete.add(entry.path)
+
+    def _may_be_cut_off(self, entry: Entry) -> bool:
+        """Whether a listed file is cut off, or has changed on disk so that its listed content cannot be checked."""
+        path = Path(self._root, entry.path)
+        try:
+            is_unchanged = clamp_time_ns(path.lstat().st_mtime_ns) == entry.mtime_ns
+        except OSError:
+            return True
+        return not is_unchanged or is_cut_off(path)
 
     def _is_kept(self, path: str, is_overdue: bool) -> bool:
         """Whether a whole checkpoint stays listed: it has lost files, and its next save may still come."""
@@ -124,7 +133,7 @@ class FormerCheckpoints:
         """Whether listing a changed file would mix two saves, or make the kept one look unfinished."""
         if is_log_in_checkpoint(name):
             return False
-        return name in self._listing.folders.get(folder, ()) or is_temp_file(name)
+        return name in self._listing.folders.get(folder, ()) or is_temp_file(name) or may_be_save(joined(folder, name))
 
 
 def _with_all_parents(folders: Iterable[str]) -> set[str]:

@@ -256,3 +256,27 @@ def test_a_part_of_a_whole_checkpoint_is_not_restored_as_incomplete(watched: Wat
     write(watched.top / "latest/random_states_0.pkl", saved(1))
     assert watched.snapshot().saved
     assert "latest/unet/model.safetensors" in restored(watched)
+
+
+@pytest.mark.parametrize("name", ["ema_200.safetensors", "model-00001-of-00002.safetensors"])
+def test_a_kept_version_is_not_mixed_with_a_new_file_of_the_next_save(watched: Watched, name: str) -> None:
+    save_pretrained(watched.top / "best", "first")
+    watched.snapshot()
+    first = restored(watched)
+    shutil.rmtree(watched.top / "best")
+    write(watched.top / "best" / name, safetensors(b"second"))
+    assert set(watched.snapshot().pending) == {"best"}
+    assert restored(watched) == first
+
+
+def test_a_listed_torn_file_stays_incomplete_while_its_successor_is_written(watched: Watched) -> None:
+    write(watched.top / "best/config.json", "{}")
+    write(watched.top / "best/model.safetensors", safetensors(b"weights")[:-1])
+    abandon(watched.top)
+    watched.snapshot()
+    shutil.rmtree(watched.top / "best")
+    (watched.top / "best").mkdir()
+    with (watched.top / "best/model.safetensors").open("wb", buffering=0) as file:
+        file.write(safetensors(b"second"))
+        watched.snapshot()
+    assert "best/model.safetensors" not in restored(watched)
