@@ -14,6 +14,7 @@ import struct
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
 DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python
@@ -57,7 +58,13 @@ class Process:
         name = signal.Signals(number).name.removeprefix("SIG")
         # Any line but a comment, such as `#SBATCH --signal=B:USR1`, may be part of a trap.
         trap = re.compile(rf"^(?![ \t]*#).*(?:{name}|\btrap\b.*\s{number:d}\b)".encode(), re.IGNORECASE | re.MULTILINE)
-        return not any(trap.search(_start_of(f"/proc/{self.pid}/{file}")) for file in ("cmdline", BASH_SCRIPT))
+        return trap.search(self._script()) is None
+
+    def _script(self) -> bytes:
+        """Return the beginning of a shell's script: its file, or else the argument of `-c`."""
+        arguments = _start_of(f"/proc/{self.pid}/cmdline").split(b"\0")[1:]
+        after_c = (text for option, text in pairwise(arguments) if re.fullmatch(rb"-[a-z]*c[a-z]*", option))
+        return _start_of(f"/proc/{self.pid}/{BASH_SCRIPT}") or next(after_c, b"")
 
     @property
     def is_shell(self) -> bool:
