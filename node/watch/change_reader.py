@@ -66,7 +66,8 @@ class ChangeReader:
             pacing.note_read(path)
             return
         read_seconds = time.monotonic() - began
-        delays_save = self._settings.urgent and bool(self._update.checkpoints)  # as after a preemption notice
+        other_saves = self._update.checkpoints - self._update.pending.keys() - {path}
+        delays_save = self._settings.urgent and bool(other_saves)  # as after a preemption notice
         if pacing.has_failed(path) and not delays_save:
             self._deadline += read_seconds
         pause_seconds = pacing.note_failed_read(path, failure.why, read_seconds)
