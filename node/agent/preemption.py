@@ -18,7 +18,7 @@ from protocol.effects import Report
 if TYPE_CHECKING:
     from node.ipc.json_types.nodes import Notices
 
-RUNS_SECONDS = 0.2  # between checks whether the runs on this node have ended
+CHECK_SECONDS_MIN = 0.05  # a flush that would end this much early is not worth another timer
 
 
 class PreemptionMonitor:
@@ -79,13 +79,13 @@ class PreemptionMonitor:
         self._agent.runs.preempted = seconds is not None
         if self._going is not None:
             self._going.cancel()
-        self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go_after_runs)
+        self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go_when_due)
 
-    def _go_after_runs(self) -> None:
-        """Start the final flush. If `flush_seconds` would end it before the deadline, let live runs save first."""
+    def _go_when_due(self) -> None:
+        """Start the final flush, unless `flush_seconds` would end it before the deadline. A trainer may still save."""
         agent = self._agent
-        spare = self.ending.budget_seconds(math.inf) - agent.fleet.flush_seconds(agent.node)
-        if agent.runs.delays_exit() and spare > 0:
-            self._going = agent.loop.call_later(min(spare, RUNS_SECONDS), self._go_after_runs)
+        early_seconds = self.ending.budget_seconds(math.inf) - agent.fleet.flush_seconds(agent.node)
+        if self.ending.end is not None and early_seconds > CHECK_SECONDS_MIN:
+            self._going = agent.loop.call_later(early_seconds, self._go_when_due)
         else:
             self._go()

@@ -45,15 +45,26 @@ class ShutdownSchedule:
         if notice.at is None:
             self.hurry(HURRY_SECONDS, notice.why)
             return
-        left = max(0.0, notice.at - self.clock())
-        self.begin_plan(max(0.0, left - SPARE_SECONDS), f"{notice.why}; {left:.0f} s are left")
+        self._schedule_earliest()
+
+    def _schedule_earliest(self) -> None:
+        """Plan the uploads and the final flush for the earliest deadline, whichever notice came last."""
+        end = self.end
+        assert end is not None, "a notice has a deadline"
+        why = next(notice.why for notice in self._notices.values() if notice.at == end)
+        left = max(0.0, end - self.clock())
+        self.begin_plan(max(0.0, left - SPARE_SECONDS), f"{why}; {left:.0f} s are left")
         self.go_in(max(0.0, left - SPARE_SECONDS - min(LAST_SECONDS_MAX, max(LAST_SECONDS_MIN, left * LAST_SHARE))))
 
     def _gone(self, source: str) -> None:
         before = self._notices.pop(source, None)
-        if before is not None and before.at is not None and self.end is None:
+        if before is None or before.at is None:
+            return
+        if self.end is None:
             self.withdrawn(f"the preemption notice from {source} was withdrawn")
             self.go_in(None)
+        else:
+            self._schedule_earliest()
 
     @property
     def end(self) -> float | None:

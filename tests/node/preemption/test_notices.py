@@ -3,9 +3,12 @@
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
+from node.agent import preemption
 from node.host.cloud_detection import AZURE_CHASSIS_TAG, Machine, detect
 from node.preemption import monitor
 from node.preemption.aws import Aws
@@ -481,6 +484,31 @@ def test_the_earliest_deadline_decides() -> None:
     told.ending.noticed("aws", None)
     assert len(told.withdrawals) == 1
     assert told.going[-1] is None
+
+
+def test_the_flush_follows_the_earliest_deadline_in_whatever_order_notices_come_and_go() -> None:
+    told = Told()
+    told.ending.noticed("file", PreemptionNotice(NOON + 20, "sooner"))
+    told.ending.noticed("aws", PreemptionNotice(NOON + 120, "soon"))
+    told.ending.noticed("file", None)
+    assert (told.plans, told.going) == ([19, 19, 119], [14, 14, 89])
+
+
+@pytest.mark.parametrize(("notice_seconds", "start_seconds"), [(20, 14), (60, 51), (300, 291)])
+def test_the_final_flush_lasts_until_the_deadline_of_a_long_notice(monkeypatch, notice_seconds, start_seconds) -> None:
+    timers, starts, clock = [], [], SimpleNamespace(now=NOON)
+    agent = MagicMock(env={}, now_ms=lambda: 0)
+    agent.fleet.host().provider = None
+    agent.fleet.flush_seconds.return_value = 8.0
+    agent.loop.call_later = lambda seconds, call: timers.append((seconds, call))
+    monkeypatch.setattr(preemption, "sources_for", lambda provider, env: {})
+    monitor = preemption.PreemptionMonitor(agent, lambda: starts.append(clock.now - NOON))
+    monitor.ending.clock = lambda: clock.now
+    monitor.ending.noticed("file", PreemptionNotice(NOON + notice_seconds, "soon"))
+    for seconds, call in timers:
+        clock.now += seconds
+        call()
+    assert starts == [start_seconds]
 
 
 def test_a_notice_without_a_deadline_speeds_up_replication_but_stops_nothing() -> None:
