@@ -233,7 +233,9 @@ def commit_without_salts(bench: Bench, rows: int = 1) -> None:
     frames = [content[at : at + 24] for at in range(end, len(content), 24 + 4096)]
     commit_at = next(at for at, frame in enumerate(frames) if any(frame[4:8]))
     if all(any(frame[FRAME_SALTS]) for frame in frames[: commit_at + 1]):
-        pytest.skip("this release of SQLite writes the salts of every commit")
+        with log.open("r+b") as file:  # this release of SQLite writes all salts, but reads its own frames without them
+            file.seek(end + FRAME_SALTS.start)
+            file.write(bytes(16))
 
 
 @pytest.mark.parametrize("rows", [1, 400], ids=["commit frame without salts", "commit frame with salts"])
