@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from node.run import auto_resume
-from node.run.injected.spore_auto_resume import records
+from node.run.injected.spore_auto_resume import lightning, records, resumption
 from node.run.injected.spore_auto_resume.identity import Identity, identify
+from node.run.injected.spore_auto_resume.ranks import Ranks
 from tests.support.folders import write_folder
 
 
@@ -110,6 +112,29 @@ def test_a_damaged_record_is_ignored(attempts: Attempts, tmp_path: Path, damage:
     (tmp_path / records.RECORDS / f"{first}.json").write_bytes(damage)
     attempts.next()
     assert attempts.call("same") != first
+
+
+@pytest.mark.parametrize(
+    ("steps", "chosen"),
+    [
+        ({"preempted-step=6": 6, "best": 100}, "best"),
+        ({"preempted-step=6": 6, "best": 6}, "preempted-step=6"),
+        ({"preempted-step=6": 6, "best": 4}, "preempted-step=6"),
+        ({"preempted-step=6": 6, "best": 8, "last": 4}, "best"),
+        ({"preempted-step=6": 6, "best": 12, "last": 8}, "last"),
+    ],
+)
+def test_lightnings_save_after_sigterm_is_passed_only_while_it_is_the_newest(
+    attempts: Attempts, tmp_path: Path, steps: dict[str, int], chosen: str
+) -> None:
+    model = SimpleNamespace(named_parameters=list)
+    call = resumption.Call("lightning", model, str(tmp_path), str(tmp_path), {}, False, lightning.find)
+    label = resumption.begin(call, Ranks()).label
+    for name, step in steps.items():
+        with zipfile.ZipFile(tmp_path / f"{name}.ckpt", "w") as archive:
+            archive.writestr("archive/data.pkl", f"trainer {label} at step {step}.")
+    attempts.next()
+    assert Path(resumption.begin(call, Ranks()).checkpoint.path).stem == chosen
 
 
 @pytest.mark.parametrize(

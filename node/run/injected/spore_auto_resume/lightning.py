@@ -13,7 +13,6 @@ import inspect
 import os
 import re
 import zipfile
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import wraps
 from importlib import import_module
@@ -115,12 +114,27 @@ def _remove_callback(trainer: Any) -> None:
     trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _Callback)]
 
 
-def find(label: str) -> Iterator[Checkpoint]:
-    """Yield the whole `.ckpt` checkpoints in the run's directories that the training call with this label wrote."""
+def find(label: str) -> list[Checkpoint]:
+    """List the whole `.ckpt` checkpoints in the run's directories that the training call with this label wrote."""
+    checkpoints = []
     for path in paths_named(lambda name: name.endswith(".ckpt")):
         step = _labeled_step(path, label)
         if step is not None:
-            yield Checkpoint(str(path), step)
+            checkpoints.append(Checkpoint(str(path), step))
+    return _without_superseded(checkpoints)
+
+
+def _without_superseded(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+    """Drop the save after SIGTERM, and all earlier checkpoints, if a checkpoint has a higher step.
+
+    No ModelCheckpoint rotates that save, so it would outrank a later checkpoint named `best` in every attempt.
+    """
+    preempted_steps = [each.step for each in checkpoints if Path(each.path).name.startswith(PREEMPTED)]
+    if not preempted_steps:
+        return checkpoints
+    preempted_step = max(preempted_steps)
+    later = [each for each in checkpoints if each.step > preempted_step]
+    return later or checkpoints
 
 
 def _labeled_step(path: Path, label: str) -> int | None:
