@@ -15,7 +15,9 @@ from tests.support.paths import ROOT
 from tests.support.programs import OFFLINE, WITH_ONLY_LOOPBACK
 from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
 
-SCENARIOS = "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only"
+SCENARIOS = (
+    "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only final_metrics"
+)
 # Trains the models a and b in turn with a library of one line, and exports each. The pauses let `spore run` see that.
 TWO_MODELS = """
 import pathlib, sys, time, types

@@ -202,6 +202,19 @@ def weights_only(call):
     assert begins(finish)[-1] == 12
 
 
+def final_metrics(call):
+    if call is train:
+        return
+
+    def script(die):
+        trainer = fit(die=die)
+        assert trainer.callback_metrics["score"].item() == 3  # the last epoch's, although step 8 was saved with 0
+
+    assert in_turn(script, 9, None, None) == [[0], [8], []]
+    saved = torch.load(next(Path("out").rglob("*step=20.ckpt")), weights_only=True)
+    assert saved["spore_metrics"] == {"score": 3}
+
+
 transformers.logging.set_verbosity_error()
 for scenario in sys.argv[2:]:
     for library in (train, fit):

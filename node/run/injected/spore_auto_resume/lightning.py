@@ -25,6 +25,7 @@ from .resumption import Call, Checkpoint, Resumption, begin, paths_named
 
 MAJOR_VERSIONS = ("2",)
 LABEL = "spore"
+METRICS = "spore_metrics"  # the key of the scalar `callback_metrics` in a checkpoint
 PREEMPTED = "preempted-step="  # begins the name of the checkpoint that is saved after SIGTERM
 LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")  # their version is a count, or the script's name for a model
 DICTIONARY_FILES = ("meta.pt", "*/*mp_rank_00_model_states.pt")  # in the directories that FSDP and DeepSpeed save
@@ -153,6 +154,20 @@ def _labeled_step(path: Path, label: str) -> int | None:
     return None
 
 
+def _scalar_metrics(trainer: Any) -> dict[str, float]:
+    """Return the scalar `callback_metrics` as plain numbers, which `torch.load` accepts with `weights_only=True`.
+
+    The public property may reduce metrics across the ranks, so this reads the values that it has already computed
+    (`callback_metrics` in trainer/connectors/logger_connector/logger_connector.py).
+    """
+    scalars = {}
+    with suppress(AttributeError):
+        for name, value in trainer._logger_connector._callback_metrics.items():
+            with suppress(TypeError, ValueError, RuntimeError):  # the value is not a scalar
+                scalars[str(name)] = float(value)
+    return scalars
+
+
 class _Callback:
     """Labels the checkpoints, and saves one in `output` when Lightning stops after SIGTERM."""
 
@@ -161,14 +176,17 @@ class _Callback:
         self._ranks = ranks
         self._output = output
         self._saved_step = resumption.checkpoint.step if resumption.checkpoint else 0
+        self._loaded_metrics: dict[str, float] = {}
 
     def on_load_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Keep the best scores, which `ModelCheckpoint.load_state_dict` drops if the directory has changed.
 
-        Otherwise the first epoch of each attempt would count as the best so far.
+        Otherwise the first epoch of each attempt would count as the best so far. Also keep the checkpoint's metrics for
+        `on_fit_end`.
         """
         if self._resumption.checkpoint is None:  # the script has chosen this checkpoint
             return
+        self._loaded_metrics = checkpoint.get(METRICS, {})
         for saver in trainer.checkpoint_callbacks:
             state = checkpoint.get("callbacks", {}).get(saver.state_key, {})
             if "dirpath" in state and os.path.exists(state.get("best_model_path") or ""):
@@ -177,11 +195,18 @@ class _Callback:
     def on_save_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Label a checkpoint with its training call and step, as plain text that can be found without unpickling."""
         checkpoint[LABEL] = f"trainer {self._resumption.label} at step {trainer.global_step}."
+        checkpoint[METRICS] = self._loaded_metrics | _scalar_metrics(trainer)
         self._saved_step = trainer.global_step
 
     def on_fit_end(self, trainer: Any, _module: Any) -> None:
-        """Record the call as finished, unless SIGTERM ended it early."""
+        """Restore the missing metrics, and record the call as finished unless SIGTERM ended it early.
+
+        A `fit` that is resumed at its end runs no epoch and logs nothing (`skip` in loops/fit_loop.py), but the script
+        may read `callback_metrics` afterwards.
+        """
         _remove_callback(trainer)
+        for name, value in self._loaded_metrics.items():
+            trainer.callback_metrics.setdefault(name, import_module("torch").tensor(value))
         if self._ranks.rank == 0 and not trainer.received_sigterm:
             self._resumption.finish()
 
