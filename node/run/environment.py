@@ -16,6 +16,7 @@ from pathlib import Path
 from node.alerts.settings import TO_VARIABLE
 from node.ipc.address import FOLDER_VARIABLE
 from node.run import auto_resume
+from node.run.injected.spore_auto_resume import AGAIN_VARIABLE
 from node.run.inventory import Checkpoint
 from node.run.nodes import TOKEN_VARIABLE
 from node.run.options import Options
@@ -42,7 +43,7 @@ exec "${PYTHON_EXEC:-$(tr '\\0' '\\n' <"/proc/$PPID/cmdline" | head -n 1)}" "$@"
 
 def inherited() -> dict[str, str]:
     """Return this process's variables for the command, without secrets that it might print, and without stale paths."""
-    own = (TOKEN_VARIABLE, TO_VARIABLE, RESUME_VARIABLE, LIST_VARIABLE)
+    own = (TOKEN_VARIABLE, TO_VARIABLE, RESUME_VARIABLE, LIST_VARIABLE, AGAIN_VARIABLE)
     return {key: value for key, value in os.environ.items() if key not in own}
 
 
@@ -60,6 +61,8 @@ def command_environment(
     }
     if checkpoint is not None:
         variables[RESUME_VARIABLE] = str(checkpoint.absolute)
+    if options.again:
+        variables[AGAIN_VARIABLE] = "1"
     if not options.resume.automatic:
         variables[AUTOMATIC_VARIABLE] = "0"
     variables |= auto_resume.environment(inherited() | variables, options.name)

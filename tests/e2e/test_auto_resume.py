@@ -17,6 +17,7 @@ from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
 
 SCENARIOS = (
     "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only final_metrics"
+    " early_stopping"
 )
 # Trains the models a and b in turn with a library of one line, and exports each. The pauses let `spore run` see that.
 TWO_MODELS = """

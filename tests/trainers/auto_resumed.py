@@ -5,6 +5,7 @@ Each attempt is a fork, because the imports take seconds. A scenario fails with 
 
 import json
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -18,7 +19,7 @@ import torch._dynamo
 import transformers
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.tuner import Tuner
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 ATTEMPTS = count()
 BEGINNINGS = []  # the step at which each training call of this attempt began
@@ -213,6 +214,60 @@ def final_metrics(call):
     assert in_turn(script, 9, None, None) == [[0], [8], []]
     saved = torch.load(next(Path("out").rglob("*step=20.ckpt")), weights_only=True)
     assert saved["spore_metrics"] == {"score": 3}
+
+
+def stop_early(die=None, pause=None, max_steps=20):
+    """Train until two evaluations show no progress. Note the step at which the call ends, too."""
+
+    class Events(TrainerCallback):
+        def on_train_begin(self, args, state, control, **_):
+            note_beginning(state.global_step)
+
+        def on_epoch_begin(self, args, state, control, **_):
+            at_step(state.global_step, die, None)
+
+        def on_step_end(self, args, state, control, **_):
+            at_step(state.global_step, die, None)
+            control.should_training_stop |= state.global_step == pause  # as for a time limit
+
+    class Stagnant(Trainer):
+        def evaluate(self, *_, **__):
+            self.control = self.callback_handler.on_evaluate(self.args, self.state, self.control, {"eval_loss": 1})
+            return {"eval_loss": 1}
+
+    quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True}
+    evaluation = {"eval_strategy": "steps", "eval_steps": 2, "metric_for_best_model": "loss"}
+    args = TrainingArguments("out", max_steps=max_steps, save_steps=2, **evaluation, **quiet)
+    data = [{"x": torch.ones(4)}] * 64
+    callbacks = [Events(), EarlyStoppingCallback(2)]
+    trainer = Stagnant(Regression(4, 1), args, train_dataset=data, eval_dataset=data, callbacks=callbacks)
+    note_beginning(trainer.train().global_step)
+
+
+def early_stopping(call):
+    if call is fit:
+        return
+
+    def script(plan):
+        options = dict(plan)
+        os.environ["SPORE_AGAIN"] = options.pop("again", "")
+        if lost := options.pop("lost", None):
+            shutil.rmtree(f"out/checkpoint-{lost}")
+        stop_early(**options)
+
+    plans, expected = zip(
+        ({"pause": 2}, [0, 2]),
+        ({}, [2, 6]),  # the pause was no early stop
+        ({"die": 6}, [6]),
+        ({}, [6, 6]),
+        ({"again": "1", "die": 9}, [6]),
+        ({}, [8, 12]),
+        ({"max_steps": 40, "die": 15}, [12]),
+        ({"max_steps": 40}, [14, 18]),
+        ({"max_steps": 40, "lost": 18}, [16, 18]),
+        strict=True,
+    )
+    assert in_turn(script, *plans) == list(expected)
 
 
 transformers.logging.set_verbosity_error()

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.run import auto_resume
+from node.run.environment import command_environment
 from node.run.injected.spore_auto_resume import lightning, records, resumption
 from node.run.injected.spore_auto_resume.identity import Identity, identify
 from node.run.injected.spore_auto_resume.ranks import Ranks
@@ -91,6 +92,21 @@ def test_other_settings_continue_only_an_unfinished_call(attempts: Attempts, fin
     first = attempts.call("seed 1", finishes)
     attempts.next()
     assert (attempts.call("seed 2") == first) is not finishes
+
+
+@pytest.mark.parametrize("again", [False, True])
+def test_an_early_stop_outlasts_preempted_attempts_unless_the_user_passes_again(
+    attempts: Attempts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again: bool
+) -> None:
+    identity = Identity("model", "same")
+    first, _ = records.claim(tmp_path, identity)
+    records.finish(tmp_path, first, stop_step=6, step_limit=20)
+    options = SimpleNamespace(name="run7", folders=[tmp_path], again=again, resume=SimpleNamespace(automatic=True))
+    for _ in range(2):
+        for name, value in command_environment(options, tmp_path, None, SimpleNamespace(variables={})).items():
+            monkeypatch.setenv(name, value)
+        record, _ = records.claim(tmp_path, identity)
+        assert (record.id, record.finished, record.stop_step) == (first.id, not again, None if again else 6)
 
 
 def test_calls_with_different_settings_keep_their_ids_in_any_order(attempts: Attempts) -> None:

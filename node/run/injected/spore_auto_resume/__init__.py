@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 ATTEMPT_VARIABLE = "SPORE_ATTEMPT"  # the run's name, a slash, and a word that is new in each attempt
+AGAIN_VARIABLE = "SPORE_AGAIN"  # "1" under `spore run --again`
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 
 # The module that defines each library's trainer, and the module of this package that patches it.

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from . import ATTEMPT_VARIABLE, RESUMING
+from . import AGAIN_VARIABLE, ATTEMPT_VARIABLE, RESUMING
 
 REMEDY = "pass the checkpoint in the script or with --resume-args"
 
@@ -21,6 +21,11 @@ def attempt_id() -> str:
     """Return a word that changes whenever the script starts from its beginning, also when torchrun restarts it."""
     word = os.environ[ATTEMPT_VARIABLE].partition("/")[2]
     return f"{word}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
+
+
+def runs_again() -> bool:
+    """Whether the user has passed `--again` to `spore run`."""
+    return os.environ.get(AGAIN_VARIABLE) == "1"
 
 
 def run_directories() -> list[Path]:

@@ -86,7 +86,7 @@ def _no_steps_after_the_last(trainer: Any, callback: _Callback) -> Iterator[None
 
     def unless_complete(*positional: Any, **named: Any) -> Any:
         """Call the library's method, unless the trainer has already made its last step."""
-        return nothing if trainer.state.global_step >= trainer.state.max_steps else original(*positional, **named)
+        return nothing if callback.is_complete(trainer.state) else original(*positional, **named)
 
     setattr(trainer, name, unless_complete)
     try:
@@ -142,6 +142,31 @@ class _Callback:
         self._ranks = ranks
         self._pid = os.getpid()
         self._handles_signal = self._is_signalled = self._script_handles_signal = False
+        self._stop_step: int | None = None  # the step at which early stopping ends the call
+        self._stops_before_evaluation = False
+
+    def is_complete(self, state: Any) -> bool:
+        """Whether the trainer has reached its step limit, or the step at which early stopping has ended the call."""
+        return bool(state.global_step >= state.max_steps) or self._is_at_stop_step(state)
+
+    def _is_at_stop_step(self, state: Any) -> bool:
+        return self._stop_step is not None and state.global_step >= self._stop_step
+
+    def _recall_early_stop(self, state: Any) -> None:
+        """End a resumed call where early stopping ended it in an earlier attempt, unless its step limit was raised.
+
+        The trainer forgets the stop (`CallbackHandler.on_train_begin` in transformers/trainer_callback.py). If the
+        checkpoint is older than the stop, the trainer repeats the steps in between.
+        """
+        record = self.resumption.record
+        if record.stop_step is None:
+            return
+        if self.resumption.checkpoint is not None and state.max_steps <= record.step_limit:
+            self._stop_step = record.stop_step
+            if self._ranks.rank == 0:
+                say(f"the trainer ends at step {record.stop_step}, where it stopped early before; --again trains on")
+        elif self._ranks.rank == 0:
+            self.resumption.reopen()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Label the checkpoints. Take over SIGTERM only if all ranks can save, and the script has no handler for it.
@@ -150,6 +175,9 @@ class _Callback:
         agree, because they then check for the signal together at each step.
         """
         state.stateful_callbacks[LABEL] = {"trainer": self.resumption.label}
+        self._recall_early_stop(state)
+        if self._is_at_stop_step(state):
+            control.should_training_stop = True
         self._script_handles_signal = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
         saves = args.save_strategy != "no" and not args.save_only_model
         can_handle = threading.current_thread() is threading.main_thread() and not self._script_handles_signal
@@ -168,9 +196,24 @@ class _Callback:
         return self._handles_signal and self._ranks.any(self._is_signalled, args.device)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """After SIGTERM, make the trainer save now, whatever its schedule is."""
+        """After SIGTERM, make the trainer save now, whatever its schedule is. Also repeat an early stop."""
         if self._must_stop(args):
             control.should_save = True
+        if self._is_at_stop_step(state):
+            control.should_training_stop = True
+        self._stops_before_evaluation = control.should_training_stop
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Note whether the trainer already stops, so that `on_evaluate` does not count that as early stopping."""
+        self._stops_before_evaluation = control.should_training_stop
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Note an early stop, which is one that an evaluation causes. The script's callbacks have run before this one.
+
+        A script that stops for another reason, such as a time limit, expects the next attempt to continue.
+        """
+        if control.should_training_stop and not self._stops_before_evaluation:
+            self._stop_step = state.global_step
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Once the save after SIGTERM is complete, deliver the signal, which ends the process.
@@ -188,8 +231,9 @@ class _Callback:
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Record the call as finished, unless a signal may have ended it before its last step."""
         may_be_preempted = self._script_handles_signal and state.global_step < state.max_steps
-        if self._ranks.rank == 0 and not (may_be_preempted or self._is_signalled):
-            self.resumption.finish()
+        is_interrupted = (may_be_preempted or self._is_signalled) and not self._is_at_stop_step(state)
+        if self._ranks.rank == 0 and not is_interrupted:
+            self.resumption.finish(self._stop_step, state.max_steps)
 
     def restore_signal(self) -> None:
         """Remove the handler, unless the script has replaced it, and deliver a SIGTERM that it has caught."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
-from .attempt import attempt_id
+from .attempt import attempt_id, runs_again
 from .identity import Identity
 
 RECORDS = ".spore-trainers"
@@ -29,24 +29,35 @@ class Record:
     attempt: str
     pid: int
     finished: bool
+    stop_step: int | None = None  # the step at which early stopping ended the call
+    step_limit: int = 0  # the number of steps that the call would have made without early stopping
 
 
 def claim(directory: Path, identity: Identity) -> tuple[Record, bool]:
     """Record a call that begins now. Return its record, and whether an earlier call had that record.
 
     A call that repeats an earlier one takes over its id, and with it the checkpoints that are labeled with that id.
+    A call that early stopping has ended stays finished, unless its settings have changed or the user passed `--again`.
     """
     similar = [record for record in _read(directory) if record.model == identity.model]
     earlier = _earlier_call(similar, identity)
     record_id = secrets.token_hex(8) if earlier is None else earlier.id
     record = Record(record_id, identity.model, identity.settings, attempt_id(), os.getpid(), finished=False)
+    is_unchanged = earlier is not None and earlier.settings == identity.settings and not runs_again()
+    if earlier is not None and earlier.stop_step is not None and is_unchanged:
+        record = replace(earlier, attempt=record.attempt, pid=record.pid)
     _write(directory, record)
     return record, earlier is not None
 
 
-def finish(directory: Path, record: Record) -> None:
+def finish(directory: Path, record: Record, stop_step: int | None = None, step_limit: int = 0) -> None:
     """Record that a call has trained to its end, so that a call with other settings does not take it over."""
-    _write(directory, replace(record, finished=True))
+    _write(directory, replace(record, finished=True, stop_step=stop_step, step_limit=step_limit))
+
+
+def reopen(directory: Path, record: Record) -> None:
+    """Record that a call trains again after early stopping, so that the next attempt continues it."""
+    _write(directory, replace(record, finished=False, stop_step=None, step_limit=0))
 
 
 def _earlier_call(similar: list[Record], identity: Identity) -> Record | None:
@@ -77,7 +88,8 @@ def _read(directory: Path) -> list[Record]:
     for path in (directory / RECORDS).glob("*.json"):
         with suppress(ValueError, TypeError, KeyError):
             stored = json.loads(path.read_bytes())
-            values = {field.name: stored[field.name] for field in fields(Record) if field.name != "id"}
+            names = [field.name for field in fields(Record) if field.name != "id"]
+            values = {name: stored[name] for name in names if name in stored}
             records.append(Record(id=path.stem, **values))
     return records
 

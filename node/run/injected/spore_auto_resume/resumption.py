@@ -46,10 +46,15 @@ class Resumption:
         """The id that marks a checkpoint as this call's own."""
         return self.record.id
 
-    def finish(self) -> None:
+    def finish(self, stop_step: int | None = None, step_limit: int = 0) -> None:
         """Note that the call has trained to its end. Call this on the first rank."""
         with suppress(OSError):
-            records.finish(self.directory, self.record)
+            records.finish(self.directory, self.record, stop_step, step_limit)
+
+    def reopen(self) -> None:
+        """Note that the call trains again after early stopping. Call this on the first rank."""
+        with suppress(OSError):
+            records.reopen(self.directory, self.record)
 
 
 def begin(call: Call, ranks: Ranks) -> Resumption | None:
