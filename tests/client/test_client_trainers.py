@@ -135,6 +135,9 @@ def test_the_callback_keeps_the_sigterm_checkpoint_the_best_one_and_the_final_mo
     best = spore.get("checkpoint/checkpoints/moved/best").path
     assert (model / "model.safetensors").read_bytes() == (best / "model.safetensors").read_bytes()
     assert not list(model.glob("checkpoint-*"))
+    assert {path.name for path in model.iterdir() if path.is_dir()} == {"1_Pooling", "router"}
+    for name in ("1_Pooling/config.json", "router/query/config.json"):
+        assert (model / name).read_text() == name
     assert json.loads((best / "trainer_state.json").read_text())["global_step"] == 2
 
 

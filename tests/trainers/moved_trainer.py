@@ -5,6 +5,7 @@ import shutil
 import signal
 import sys
 import time
+from pathlib import Path
 
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
@@ -38,7 +39,20 @@ class Events(TrainerCallback):
             best.append(model.lm_head.weight.clone())
 
 
+def write(folder, *names):
+    for name in names:
+        path = Path(folder, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(name)
+
+
 class Scored(Trainer):
+    def _save(self, output_dir, **named):
+        super()._save(output_dir, **named)
+        write(output_dir, "1_Pooling/config.json", "router/query/config.json")
+        if output_dir == self.args.output_dir:  # as if other threads wrote during the final save
+            write(output_dir, "checkpoint-99/weights", "wandb/log", "board/events.out.tfevents.1", ".spore-x/file")
+
     def evaluate(self, *_, **__):
         return {"eval_loss": abs(self.state.global_step - BEST_STEP)}
 
@@ -62,5 +76,6 @@ train(sys.argv[1], "first")
 shutil.rmtree("first")
 ask(sys.argv[2], "rm", name=spore.ls("*/moved/checkpoint-2", directory=sys.argv[2])[0].name)  # as `keep` would
 moved = train(sys.argv[2], "second")
+write("second", "predictions/all.json")
 moved.save_model()
 print("has the best weights" if torch.equal(moved.model.lm_head.weight, best[0]) else "has other weights")

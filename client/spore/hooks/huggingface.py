@@ -23,6 +23,8 @@ from spore.hooks.runs import LOGGER, Run
 
 STATE, INCOMPLETE = "trainer_state.json", "checkpoint-is-incomplete.txt"
 BEST, MODEL = "best", "model"  # artifact names below the run; without a number they belong to no series
+# Directories that others may write during a `save_model`: hidden ones such as spore's, checkpoints, and logs.
+NOT_MODEL = re.compile(r"\..*|(tmp-)?checkpoint-\d+|runs|logs|wandb|mlruns")
 
 
 class SporeCallback(Run, TrainerCallback):  # type: ignore[misc]  # checked without the library
@@ -102,11 +104,14 @@ class SporeCallback(Run, TrainerCallback):  # type: ignore[misc]  # checked with
             shutil.rmtree(links, ignore_errors=True)
             links.mkdir(parents=True)
             shutil.copymode(folder, links)
-            for source in (folder.absolute() / entry for entry in entries):
+            for entry in entries:
+                source = folder.absolute() / entry
+                link = links / entry
+                link.parent.mkdir(parents=True, exist_ok=True)
                 if source.is_dir():
-                    shutil.copytree(source, links / source.name, copy_function=os.symlink)
+                    shutil.copytree(source, link, copy_function=os.symlink)
                 else:
-                    os.symlink(source, links / source.name)
+                    os.symlink(source, link)
             saved = api.put(links, kind=self.kind, name=f"checkpoints/{self.run}/{name}", directory=self.directory)
             if self.wait:
                 self._waited_for(saved)
@@ -178,7 +183,19 @@ def _saves(output: Path) -> set[tuple[str, int]]:
 
 
 def _files(folder: Path) -> set[tuple[str, int]]:
-    return {(path.name, _mtime_ns(path)) for path in folder.glob("*") if path.is_file()}
+    """Return the relative path and modification time of each file below `folder` that may be part of a model.
+
+    The caller stores only the files that change during `save_model`, which leaves out the script's other outputs.
+    """
+    files = set()
+    for parent, folders, names in os.walk(folder):
+        folders[:] = [name for name in folders if not NOT_MODEL.fullmatch(name)]
+        for name in names:
+            path = Path(parent, name)
+            is_log = ".tfevents." in name  # TensorBoard writes in the background, in any directory
+            if os.path.isfile(path) and not is_log:
+                files.add((str(path.relative_to(folder)), _mtime_ns(path)))
+    return files
 
 
 def _mtime_ns(path: Path) -> int:
