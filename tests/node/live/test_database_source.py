@@ -234,8 +234,9 @@ def commit_without_salts(bench: Bench, rows: int = 1) -> None:
     commit_at = next(at for at, frame in enumerate(frames) if any(frame[4:8]))
     if all(any(frame[FRAME_SALTS]) for frame in frames[: commit_at + 1]):
         with log.open("r+b") as file:  # this release of SQLite writes all salts, but reads its own frames without them
-            file.seek(end + FRAME_SALTS.start)
-            file.write(bytes(16))
+            for number in range(commit_at + 1 if rows == 1 else 1):
+                file.seek(end + number * (24 + 4096) + FRAME_SALTS.start)
+                file.write(bytes(16))
 
 
 @pytest.mark.parametrize("rows", [1, 400], ids=["commit frame without salts", "commit frame with salts"])
