@@ -36,12 +36,13 @@ from node.ingest.unprotected import WAITING
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
-from protocol.errors import NO_REASON, Reason, SporeError, code_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 from protocol.events import Event, Put, PutsAhead, RootKnown, Withdrawn
 from protocol.fleet import Fleet
 from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
 from protocol.values import LINK_MARK, Digest, NodeId, Place, Record
+from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import RECORD_WAIT_SECONDS, Claims
 from storage.blobstore.ingest import Accepted
@@ -425,6 +426,10 @@ class Ingestor:
             name = name_of(kind.name, found.path, self.node, kind.namespace == "node")
         except InvalidNameError as refused:
             self._not_accepted(found, refused)
+            return None
+        if abs(found.mtime_ns) > TIME_NS_MAX:  # the manifest identifies the file by its exact time
+            why = Reason(Code.UNSUPPORTED_FILE, "its modification time is not between 1678 and 2262; `touch` it")
+            self._not_accepted(found, StoreError(why))
             return None
         stamp = StatSignature(found.device, found.inode, found.size_bytes, found.mtime_ns)
         copy_max = self.fleet().copy_max_bytes(kind, self.node)

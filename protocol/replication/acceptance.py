@@ -45,12 +45,14 @@ from protocol.values import (
     Batch,
     Digest,
     Holding,
+    Meta,
     Place,
     Record,
     Rows,
     State,
     copies_asked,
 )
+from protocol.wire.fields import NUMBER_MAX
 
 AGAIN = 1 << (COUNTER_BITS - 1)  # set in the timestamps of re-recorded versions
 
@@ -265,7 +267,7 @@ class Acceptance:
 
     def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
-        meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
+        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         if not is_composite(put.name):  # these have one version, and their stream orders them
             record = self._lineages.marked(with_save_time(self.ctx, record), versions)
@@ -610,6 +612,17 @@ def _not_found(name: str) -> Reason:
 def _has_file(put: Put) -> bool:
     """Whether a put's data is in a file of ours. A symlink does not count."""
     return any(place.digest == put.digest for place in _places(put))
+
+
+def _within_wire_limits(meta: Iterable[tuple[str, str | int]]) -> Meta:
+    """Clamp the numbers, such as a time after 2262. A peer would close the session on each offer of such a record."""
+    clamped: list[tuple[str, str | int]] = []
+    for key, value in meta:
+        if isinstance(value, int):
+            clamped.append((key, max(-NUMBER_MAX, min(value, NUMBER_MAX))))
+        else:
+            clamped.append((key, value))
+    return tuple(clamped)
 
 
 def _places(put: Put) -> tuple[Place, ...]:

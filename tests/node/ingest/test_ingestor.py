@@ -122,6 +122,16 @@ def test_small_files_are_batched_and_one_failure_does_not_block_the_others(tmp_p
     ]
 
 
+def test_a_file_from_after_2262_is_refused_with_advice_and_blocks_no_other(tmp_path: Path) -> None:
+    node = ingestors.Node(tmp_path, "here", ingestors.FLEET)
+    for name in ("odd", "plain"):
+        node.bench.write(f"runs/{name}", name.encode())
+    os.utime(node.bench.root / "runs/odd", (10**10, 10**10))
+    node.live("run/runs/plain", until_then=lambda: node.ingestor.troubles)
+    assert list(node.puts) == ["run/runs/plain"]
+    assert "`touch` it" in node.ingestor.troubles["runs/odd"]
+
+
 def test_a_file_that_only_a_dead_peer_recorded_is_ingested_as_preexisting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

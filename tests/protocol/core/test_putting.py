@@ -469,3 +469,9 @@ def test_a_user_cannot_delete_a_control_record(name: str) -> None:
     (answer,) = only(alpha.done(e.Remove(1, name)), f.Answer)
     assert answer.error.code == "not_found"
     assert alpha.catalog.versions(name) == (declared,)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_a_time_that_the_wire_cannot_carry_is_clamped(sign: int) -> None:
+    made = Bench().boot().accepted("model/x", 5, watched=False, meta=(("mtime", sign * 10**19),))
+    assert dict(made.meta)["mtime"] == sign * (2**63 - 1)
