@@ -25,6 +25,7 @@ from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.manifest.manifest import Manifest
 from tests.support import ingestors
 from tests.support.blobstores import Bench
+from tests.support.cores import place
 from tests.support.net import run, until
 
 FLEET = Fleet(
@@ -247,6 +248,28 @@ def test_a_failed_file_is_ingested_when_it_is_reported_again(tmp_path: Path) -> 
 
     run(story)
     assert events == []
+
+
+def test_a_deletion_reads_the_locations_below_its_path_and_few_others(tmp_path: Path) -> None:
+    known = [place(f"runs/{folder}/{number:03}", number) for folder in "ab" for number in range(600)]
+    events: list[Event] = []
+    read: list[Place] = []
+
+    async def places(after: str, limit: int) -> list[Place]:
+        page = [each for each in known if each.path > after][:limit]
+        read.extend(page)
+        return page
+
+    async def story() -> None:
+        with Counting() as threads:
+            taking = idle(Bench(tmp_path), events, threads)
+            taking.manifest.queries.places = places
+            await taking._withdraw_missing("runs/a/007")
+            assert (len(read), threads.hops) == (1, 0)
+            await taking._withdraw_missing("runs/a")
+
+    run(story)
+    assert [event.place for event in events] == known[:600]
 
 
 def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: Path) -> None:
