@@ -107,7 +107,8 @@ def save_file(
 def _require_replaceable(target: Path, is_database: bool, any_sidecar: bool) -> None:
     if target.is_dir():
         raise DestinationError(f"{target} is a directory; name the file to write", "conflict")
-    if target.exists() and not target.is_file():  # root could rename over /dev/null
+    is_descriptor = target.is_symlink() and os.readlink(target).startswith(("/proc/", "/dev/fd/"))  # /dev/stdout
+    if is_descriptor or (target.exists() and not target.is_file()):  # root could rename over /dev/null
         raise DestinationError(f"{target} is not a regular file; name another file", "unsupported_file")
     # Even an empty WAL may belong to a running program.
     logs = [suffix for suffix in (SIDECARS if any_sidecar else ["-wal"]) if os.path.lexists(f"{target}{suffix}")]

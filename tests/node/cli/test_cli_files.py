@@ -258,6 +258,15 @@ def test_get_never_replaces_a_special_file(agent: Agent) -> None:
     assert Path("pipe").is_fifo()
 
 
+def test_get_never_replaces_a_link_to_a_descriptor(agent: Agent) -> None:
+    """`/dev/stdout` is such a link, and leads to a regular file if the output is redirected."""
+    name = put(agent, "a", b"new")
+    with Path("redirected").open("wb") as file:
+        Path("stdout").symlink_to(f"/proc/{os.getpid()}/fd/{file.fileno()}")
+        assert spore("get", name, "-o", "stdout").exit_code == 2
+    assert Path("stdout").is_symlink()
+
+
 @pytest.mark.parametrize("fault", ["wrong bytes", "breaks", "unknown name"])
 def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, fault: str) -> None:
     name = put(agent, "a", os.urandom(LARGE))
