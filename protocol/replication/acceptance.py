@@ -45,7 +45,6 @@ from protocol.values import (
     Batch,
     Digest,
     Holding,
-    Meta,
     Place,
     Record,
     Rows,
@@ -614,7 +613,7 @@ def _has_file(put: Put) -> bool:
     return any(place.digest == put.digest for place in _places(put))
 
 
-def _within_wire_limits(meta: Iterable[tuple[str, str | int]]) -> Meta:
+def _within_wire_limits(meta: Iterable[tuple[str, str | int]]) -> tuple[tuple[str, str | int], ...]:
     """Clamp the numbers, such as a time after 2262. A peer would close the session on each offer of such a record."""
     clamped: list[tuple[str, str | int]] = []
     for key, value in meta:
