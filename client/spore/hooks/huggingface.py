@@ -20,6 +20,7 @@ from spore import api
 from spore.hooks import shares
 from spore.hooks.ranks import Ranks
 from spore.hooks.runs import LOGGER, Run
+from spore.portable.walk import ignore_error, walk
 
 STATE, INCOMPLETE = "trainer_state.json", "checkpoint-is-incomplete.txt"
 BEST, MODEL = "best", "model"  # artifact names below the run; without a number they belong to no series
@@ -188,14 +189,15 @@ def _files(folder: Path) -> set[tuple[str, int]]:
     The caller stores only the files that change during `save_model`, which leaves out the script's other outputs.
     """
     files = set()
-    for parent, folders, names in os.walk(folder):
-        folders[:] = [name for name in folders if not NOT_MODEL.fullmatch(name)]
-        for name in names:
-            path = Path(parent, name)
-            is_log = ".tfevents." in name  # TensorBoard writes in the background, in any directory
-            if os.path.isfile(path) and not is_log:
-                files.add((str(path.relative_to(folder)), _mtime_ns(path)))
+    for path, entry in walk(folder, ignore_error, enters=_may_hold_model):
+        is_log = ".tfevents." in entry.name  # TensorBoard writes in the background, in any directory
+        if os.path.isfile(entry.path) and not is_log:
+            files.add((path, _mtime_ns(folder / path)))
     return files
+
+
+def _may_hold_model(directory: str) -> bool:
+    return NOT_MODEL.fullmatch(os.path.basename(directory)) is None
 
 
 def _mtime_ns(path: Path) -> int:
