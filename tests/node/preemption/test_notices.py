@@ -498,6 +498,7 @@ def test_the_flush_follows_the_earliest_deadline_in_whatever_order_notices_come_
 def test_the_final_flush_lasts_until_the_deadline_of_a_long_notice(monkeypatch, notice_seconds, start_seconds) -> None:
     timers, starts, clock = [], [], SimpleNamespace(now=NOON)
     agent = MagicMock(env={}, now_ms=lambda: 0)
+    agent.runs.delays_exit.return_value = False  # the trainer does not use `spore run`
     agent.fleet.host().provider = None
     agent.fleet.flush_seconds.return_value = 8.0
     agent.loop.call_later = lambda seconds, call: timers.append((seconds, call))
