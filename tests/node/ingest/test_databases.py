@@ -157,7 +157,7 @@ def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, mo
 
 
 def test_a_database_is_forgotten_when_its_directory_is_moved(node: Node) -> None:
-    """Its snapshots would fail for ever, and the node would never be safe."""
+    """Its snapshots would keep failing, and the node would never be safe."""
     moved = node.root / "runs/run1"
     moved.mkdir()
     (node.root / "runs/run10").mkdir()
