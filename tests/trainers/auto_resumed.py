@@ -228,6 +228,8 @@ def stop_early(die=None, pause=None, max_steps=20):
 
         def on_step_end(self, args, state, control, **_):
             at_step(state.global_step, die, None)
+
+        def on_evaluate(self, args, state, control, **_):
             control.should_training_stop |= state.global_step == pause  # as for a time limit
 
     class Stagnant(Trainer):

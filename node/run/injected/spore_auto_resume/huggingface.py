@@ -113,7 +113,7 @@ def _prepare(trainer: Any, script_has_chosen: bool, callback_class: type[_Callba
     except Exception as error:
         warn_unsupported(LIBRARY, error)
         return None
-    return None if resumption is None else callback_class(resumption, ranks)
+    return None if resumption is None else callback_class(resumption, ranks, trainer.callback_handler.callbacks)
 
 
 def find(label: str) -> Iterator[Checkpoint]:
@@ -131,19 +131,26 @@ def _is_resumable(path: Path) -> bool:
     return has_optimizer and not (path / INCOMPLETE).exists()
 
 
+def _has_lost_patience(callback: Any) -> bool:
+    """Whether this is an `EarlyStoppingCallback` that stops the trainer (transformers/trainer_callback.py)."""
+    patience = getattr(callback, "early_stopping_patience", None)
+    counter = getattr(callback, "early_stopping_patience_counter", None)
+    return isinstance(patience, int) and isinstance(counter, int) and counter >= patience
+
+
 class _Callback:
     """Labels the checkpoints. After SIGTERM it saves at the end of the step, and then lets the signal take effect.
 
     Stopping the loop instead would make the script go on as if the model were trained.
     """
 
-    def __init__(self, resumption: Resumption, ranks: Ranks) -> None:
+    def __init__(self, resumption: Resumption, ranks: Ranks, callbacks: list[Any]) -> None:
         self.resumption = resumption
         self._ranks = ranks
+        self._callbacks = callbacks  # the trainer's
         self._pid = os.getpid()
         self._handles_signal = self._is_signalled = self._script_handles_signal = False
         self._stop_step: int | None = None  # the step at which early stopping ends the call
-        self._stops_before_evaluation = False
 
     def is_complete(self, state: Any) -> bool:
         """Whether the trainer has reached its step limit, or the step at which early stopping has ended the call."""
@@ -201,18 +208,13 @@ class _Callback:
             control.should_save = True
         if self._is_at_stop_step(state):
             control.should_training_stop = True
-        self._stops_before_evaluation = control.should_training_stop
-
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Note whether the trainer already stops, so that `on_evaluate` does not count that as early stopping."""
-        self._stops_before_evaluation = control.should_training_stop
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Note an early stop, which is one that an evaluation causes. The script's callbacks have run before this one.
+        """Note a stop by `EarlyStoppingCallback`. The script's callbacks have run before this one.
 
-        A script that stops for another reason, such as a time limit, expects the next attempt to continue.
+        A script that stops for another reason, such as a time limit or a signal, expects the next attempt to continue.
         """
-        if control.should_training_stop and not self._stops_before_evaluation:
+        if control.should_training_stop and any(map(_has_lost_patience, self._callbacks)):
             self._stop_step = state.global_step
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
