@@ -84,7 +84,8 @@ class PreemptionMonitor:
     def _go_when_due(self) -> None:
         """Start the final flush, unless `flush_seconds` would end it before the deadline. A trainer may still save."""
         agent = self._agent
-        early_seconds = self.ending.budget_seconds(math.inf) - agent.fleet.flush_seconds(agent.node)
+        flush_seconds = agent.fleet.flush_seconds(agent.node)
+        early_seconds = self.ending.budget_seconds(math.inf) - self.ending.budget_seconds(flush_seconds)
         if self.ending.end is not None and early_seconds > CHECK_SECONDS_MIN:
             self._going = agent.loop.call_later(early_seconds, self._go_when_due)
         else:

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -494,19 +495,23 @@ def test_the_flush_follows_the_earliest_deadline_in_whatever_order_notices_come_
     assert (told.plans, told.going) == ([19, 19, 119], [14, 14, 89])
 
 
-@pytest.mark.parametrize(("notice_seconds", "start_seconds"), [(20, 14), (60, 51), (300, 291)])
-def test_the_final_flush_lasts_until_the_deadline_of_a_long_notice(monkeypatch, notice_seconds, start_seconds) -> None:
+@pytest.mark.parametrize(
+    ("notice_seconds", "flush_seconds", "start_seconds"), [(20, 8, 14), (60, 8, 51), (300, 8, 291), (60, 0, 58.5)]
+)
+def test_the_final_flush_lasts_until_the_deadline_of_a_long_notice(
+    monkeypatch, notice_seconds, flush_seconds, start_seconds
+) -> None:
     timers, starts, clock = [], [], SimpleNamespace(now=NOON)
     agent = MagicMock(env={}, now_ms=lambda: 0)
     agent.runs.delays_exit.return_value = False  # the trainer does not use `spore run`
     agent.fleet.host().provider = None
-    agent.fleet.flush_seconds.return_value = 8.0
+    agent.fleet.flush_seconds.return_value = flush_seconds
     agent.loop.call_later = lambda seconds, call: timers.append((seconds, call))
     monkeypatch.setattr(preemption, "sources_for", lambda provider, env: {})
     monitor = preemption.PreemptionMonitor(agent, lambda: starts.append(clock.now - NOON))
     monitor.ending.clock = lambda: clock.now
     monitor.ending.noticed("file", PreemptionNotice(NOON + notice_seconds, "soon"))
-    for seconds, call in timers:
+    for seconds, call in islice(timers, 5):
         clock.now += seconds
         call()
     assert starts == [start_seconds]
