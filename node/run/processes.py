@@ -58,7 +58,8 @@ class Process:
         name = signal.Signals(number).name.removeprefix("SIG")
         # Any line but a comment, such as `#SBATCH --signal=B:USR1`, may be part of a trap.
         trap = re.compile(rf"^(?![ \t]*#).*(?:{name}|\btrap\b.*\s{number:d}\b)".encode(), re.IGNORECASE | re.MULTILINE)
-        return trap.search(self._script()) is None
+        script = self._script()
+        return bool(script) and trap.search(script) is None
 
     def _script(self) -> bytes:
         """Return the beginning of a shell's script: its file, or else the argument of `-c`."""
