@@ -127,7 +127,7 @@ class Agreement:
         continued = own.restore(self._known.absent_nodes, wrote_last=False, leave=shares)
         checkpoints = plain_checkpoints.own_checkpoints(folder, shares_in(folder))
         steps = plain_checkpoints.steps_of(checkpoints)
-        rendezvous.post(offered=True, steps=steps, marks=own_steps.marks_of(checkpoints), earlier=own.exists())
+        rendezvous.post(offered=True, steps=steps, step_ids=own_steps.step_ids_of(checkpoints), earlier=own.exists())
         return continued
 
     def _announce_choice(self, rendezvous: Rendezvous) -> None:
@@ -211,8 +211,8 @@ class Agreement:
 
 def _later_paths(checkpoints: list[Found], point: ResumePoint) -> set[str]:
     """Return the paths of the checkpoints after the step that the hosts have agreed on, if there is one."""
-    if point.mark:
-        return own_steps.later_than_mark(checkpoints, point.mark)
+    if point.step_id:
+        return own_steps.later_than_step(checkpoints, point.step_id)
     if point.step is None:
         return set()
     return {found.path for found in checkpoints if found.step is not None and found.step > point.step}

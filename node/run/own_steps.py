@@ -1,7 +1,7 @@
 """Lets hosts that each write their own checkpoints agree on one of them.
 
 A step number does not identify a checkpoint: a trainer may count from zero in each epoch or stage. Each host therefore
-offers a *mark* of each recent checkpoint, which is the same on all hosts, in the order of its training.
+offers a *step id* of each recent checkpoint, which is the same on all hosts, in the order of its training.
 """
 
 from __future__ import annotations
@@ -16,40 +16,40 @@ from node.watch.checkpoints import Found
 from protocol.steps import counts_in, is_behind, is_same_step, newest_of, series_key, stages_in
 
 
-def mark_of(path: str) -> str:
+def step_id_of(path: str) -> str:
     """Return a hash of the progress in a path. A host's note has no room for the paths themselves."""
     return blake2b(repr((counts_in(path), stages_in(path))).encode(), digest_size=4).hexdigest()
 
 
-def marks_of(checkpoints: Sequence[Found]) -> list[str]:
-    """Return the marks of the newest numbered checkpoints, newest first."""
+def step_ids_of(checkpoints: Sequence[Found]) -> list[str]:
+    """Return the step ids of the newest numbered checkpoints, newest first."""
     saved_ns = {found.path: found.saved_ns for found in checkpoints if found.step is not None}
-    marks: list[str] = []
-    while len(marks) < STEPS_MAX and (newest := newest_of(saved_ns)) is not None:
-        marks.append(mark_of(newest))
+    step_ids: list[str] = []
+    while len(step_ids) < STEPS_MAX and (newest := newest_of(saved_ns)) is not None:
+        step_ids.append(step_id_of(newest))
         recent = nlargest(CANDIDATES_MAX, saved_ns, key=saved_ns.__getitem__)  # each place takes a pass over them
-        saved_ns = {path: saved_ns[path] for path in recent if mark_of(path) != marks[-1]}
-    return marks
+        saved_ns = {path: saved_ns[path] for path in recent if step_id_of(path) != step_ids[-1]}
+    return step_ids
 
 
-def common_mark(marks_by_host: Sequence[list[str]]) -> str | None:
-    """Return the newest mark of the host that lags, if all hosts have it. Their names may also not be comparable.
+def common_step_id(ids_by_host: Sequence[list[str]]) -> str | None:
+    """Return the newest step id of the host that lags, or None if another host lacks it.
 
-    Phases without numbers, such as `pretrain` and `finetune`, can share a mark. It is then old on the host that lags,
-    so each mark counts with its oldest position on any host.
+    Phases without numbers, such as `pretrain` and `finetune`, can share an id. That id is then old on the host that
+    lags, so each id counts with its oldest position on any host.
     """
-    newest = [marks[0] for marks in marks_by_host if marks]
-    common = [mark for mark in newest if all(mark in marks for marks in marks_by_host)]
-    return min(common, key=lambda mark: max(marks.index(mark) for marks in marks_by_host), default=None)
+    newest = [ids[0] for ids in ids_by_host if ids]
+    common = [step_id for step_id in newest if all(step_id in ids for ids in ids_by_host)]
+    return min(common, key=lambda step_id: max(ids.index(step_id) for ids in ids_by_host), default=None)
 
 
-def later_than_mark(checkpoints: Sequence[Found], mark: str) -> set[str]:
+def later_than_step(checkpoints: Sequence[Found], step_id: str) -> set[str]:
     """Return the paths of the numbered checkpoints that follow the agreed one, and that a trainer would prefer.
 
     A file is compared with the agreed step's file of its own series, such as `optim_200.pt`, if there is one.
     """
     by_path = {found.path: found for found in checkpoints if found.step is not None}
-    agreed = newest_of({path: found.saved_ns for path, found in by_path.items() if mark_of(path) == mark})
+    agreed = newest_of({path: found.saved_ns for path, found in by_path.items() if step_id_of(path) == step_id})
     if agreed is None:
         return set()
     folder = agreed.rpartition("/")[0]

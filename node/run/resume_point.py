@@ -10,7 +10,7 @@ from typing import Any
 
 from node.ingest.checkpoints.proofs import NAMES_A_RANK
 from node.restore.source import Source
-from node.run.own_steps import common_mark
+from node.run.own_steps import common_step_id
 from node.run.plain_checkpoints import UNNUMBERED
 from node.run.rendezvous import Note
 from node.run.resume import RETRY_SECONDS, Resumption
@@ -29,7 +29,7 @@ class ResumePoint:
     saves: tuple[str, ...] = ()  # the ids of one step's saves
     snapshot: str = ""  # the first host's, whose newest checkpoints every host copies
     step: int | None = None  # each host has its own checkpoint of this step, and moves later ones aside
-    mark: str = ""  # in place of `step`, if the hosts have a mark in common
+    step_id: str = ""  # in place of `step`, if the hosts have a step id in common
 
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for the first host's note. Other releases tell the cases apart by which key is present."""
@@ -37,15 +37,15 @@ class ResumePoint:
             return {"saves": list(self.saves)}
         if self.snapshot:
             return {"snapshot": self.snapshot}
-        if self.mark:
-            return {"mark": self.mark}
+        if self.step_id:
+            return {"step_id": self.step_id}
         return {} if self.step is None else {"step": self.step}
 
     @staticmethod
     def parse(fields: dict[str, Any]) -> ResumePoint:
         """Read the choice in the first host's note."""
         saves = tuple(fields.get("saves", ()))
-        return ResumePoint(saves, fields.get("snapshot", ""), fields.get("step"), fields.get("mark", ""))
+        return ResumePoint(saves, fields.get("snapshot", ""), fields.get("step"), fields.get("step_id", ""))
 
 
 LOCAL_FILES = ResumePoint()
@@ -109,8 +109,8 @@ class Chooser:
         numbered = [set(offer.steps) - {UNNUMBERED} for offer in counted]
         if not any(numbered):
             return LOCAL_FILES
-        if mark := common_mark([offer.marks for offer in counted]):
-            return ResumePoint(mark=mark)
+        if step_id := common_step_id([offer.step_ids for offer in counted]):
+            return ResumePoint(step_id=step_id)
         if common := set.intersection(*numbered):  # the hosts name their files differently, or run an older release
             return ResumePoint(step=max(common))
         if len(set.union(*numbered)) > 1 and not self.resumption.force:

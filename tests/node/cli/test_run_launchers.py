@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import NOTE_BYTES_MAX
 from node.run.launcher import Launch, detect
-from node.run.own_steps import mark_of
+from node.run.own_steps import step_id_of
 from node.run.plain_checkpoints import STEPS_MAX
 from node.run.rendezvous import TEXT_MAX, Note, Seat, job_of, members_among, stop_request
 from node.run.save_steps import SAVES_MAX, newest_step
@@ -109,7 +109,7 @@ def test_a_started_job_stops_for_a_replacement_or_a_notice_but_not_for_a_strange
 def test_the_longest_note_fits_into_a_record() -> None:
     choice = {"id": "f" * 8, "saves": ["f" * 16] * SAVES_MAX}
     note = Note(4096, 0, "a" * TEXT_MAX, 1024, True, "f" * 16, "shared", True, [10**17] * STEPS_MAX)
-    note = replace(note, marks=[mark_of("step-1")] * STEPS_MAX, earlier=True, choice=choice)
+    note = replace(note, step_ids=[step_id_of("step-1")] * STEPS_MAX, earlier=True, choice=choice)
     note = replace(note, failed="f" * 8, why='"' * TEXT_MAX, ready="f" * 16, started=True, deadline=time.time())
     assert len(note.encode()) <= NOTE_BYTES_MAX
     assert Note.parse(note.encode()) == note

@@ -7,7 +7,7 @@ import pytest
 
 from node.ipc.errors import CommandError
 from node.run.agreement import _later_paths
-from node.run.own_steps import marks_of
+from node.run.own_steps import step_ids_of
 from node.run.plain_checkpoints import steps_of
 from node.run.rendezvous import Note
 from node.run.resume import Resumption
@@ -23,8 +23,8 @@ def saved(names, host):
 
 
 def choice_of(hosts, tmp_path, older_hosts=()):
-    offers = [Note(steps=steps_of(checkpoints), marks=marks_of(checkpoints)) for checkpoints in hosts]
-    offers = [replace(offer, marks=[]) if host in older_hosts else offer for host, offer in enumerate(offers)]
+    offers = [Note(steps=steps_of(checkpoints), step_ids=step_ids_of(checkpoints)) for checkpoints in hosts]
+    offers = [replace(offer, step_ids=[]) if host in older_hosts else offer for host, offer in enumerate(offers)]
     error = Resumption(tmp_path, "run7", tmp_path, 0, False, print).unavailable_error
     resumption = SimpleNamespace(force=False, seconds=0, snapshots=list, unavailable_error=error)
     point = Chooser(resumption, SimpleNamespace(rows=list)).choose([Note.parse(offer.encode()) for offer in offers])
@@ -91,4 +91,4 @@ def test_hosts_whose_names_have_different_counters_agree_on_a_number(tmp_path):
 def test_a_job_that_died_in_its_first_save_starts_over():
     chooser = Chooser(SimpleNamespace(force=False), None)
     checkpoints = saved("step100-rank{}.pt", 0)
-    assert chooser._common_point([Note(steps=[100], marks=marks_of(checkpoints)), Note()]) == BEFORE_FIRST_STEP
+    assert chooser._common_point([Note(steps=[100], step_ids=step_ids_of(checkpoints)), Note()]) == BEFORE_FIRST_STEP
