@@ -13,7 +13,7 @@ from node.ingest.checkpoints.formats import DamagedError, opened
 
 PICKLE_BYTES_MAX = 16 << 20  # it has the keys but not the tensors, and takes about 100 bytes per tensor
 
-# Optimizer.state_dict in torch/optim/optimizer.py, and the state of each parameter in adam.py and sgd.py.
+# The keys of Optimizer.state_dict (torch/optim/optimizer.py), torch/optim/adam.py and torch/optim/sgd.py.
 _OPTIMIZER_KEY = re.compile(rb"param_groups|exp_avg|momentum_buffer")
 _MODEL_KEY = re.compile(rb"\.weight|\.bias|model")
 _OPTIMIZER_FILE = re.compile(r"optim|^global_step")  # DeepSpeed keeps it in a directory of that name

@@ -408,7 +408,7 @@ def random_states(checkpoint: Checkpoint) -> None:
 def lightning_metadata(checkpoint: Checkpoint) -> None:
     """Require the file that Lightning writes last: `meta.pt` with FSDP, and `latest` with DeepSpeed.
 
-    See `save_checkpoint` in lightning/fabric/strategies/fsdp.py and deepspeed.py.
+    See `save_checkpoint` in lightning/fabric/strategies/fsdp.py and lightning/fabric/strategies/deepspeed.py.
     """
     if checkpoint.has(".metadata"):
         checkpoint.size_of("meta.pt")
