@@ -508,6 +508,11 @@ class ReplicationBacklog:
         if is_spread and not is_shared(record):
             return True
         candidates = self.candidates_of(record)
+        # Ephemeral stores count only if too few persistent ones exist, so fewer copies can be harder to reach.
+        usual = self.ctx.min_copies(record)
+        has_usual_count = needed < usual <= len(receipts)
+        if has_usual_count and durable(receipts, unranked(candidates, usual, domains), candidates, domains):
+            return True
         return durable(receipts, unranked(candidates, needed, domains), candidates, domains)
 
     def wait(self, wait: Wait) -> None:

@@ -10,12 +10,13 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX
-from protocol.fleet import Host, Kind
+from protocol.fleet import Fleet, Host, Kind
 from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import MODIFIED, Batch, Holding, OfferItem, Record, RecordKey, Rows
 from tests.support.cores import (
+    NAMES,
     NOW,
     Bench,
     digest,
@@ -475,3 +476,14 @@ def test_a_user_cannot_delete_a_control_record(name: str) -> None:
 def test_a_time_that_the_wire_cannot_carry_is_clamped(sign: int) -> None:
     made = Bench().boot().accepted("model/x", 5, watched=False, meta=(("mtime", sign * 10**19),))
     assert dict(made.meta)["mtime"] == sign * (2**63 - 1)
+
+
+def test_a_version_that_is_durable_with_its_usual_copies_is_durable_with_fewer() -> None:
+    """An old checkpoint needs one copy, and would otherwise be offered to the only persistent node, which is full."""
+    hosts = {name: Host(name, address=f"{name}:7946", ephemeral=name in ("gamma", "delta")) for name in NAMES[:4]}
+    alpha = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta").connect("gamma", "delta", ephemeral=True)
+    made = record("model/x", 5, "alpha")
+    alpha.told("gamma", made, holding("gamma", 5))
+    assert not alpha.core.backlog.enough(made, 1, 0)
+    alpha.told("delta", holding("delta", 5))
+    assert (alpha.core.backlog.enough(made, 0, 0), alpha.core.backlog.enough(made, 1, 0)) == (True, True)
