@@ -11,20 +11,22 @@ from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
-from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE, directories, outcome
-from node.run.execution import Execution
-from node.run.flush import Flush
-from node.run.launcher import ALONE
+from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE
+from node.run.checkpoint.resume_arguments import with_arguments
+from node.run.command.execution import Execution
+from node.run.command.observer import Observer
+from node.run.command.supervisor import Ending, StoppedEarly
+from node.run.conclusion import outcome
+from node.run.conclusion.flush import Flush
+from node.run.hosts.launcher import ALONE
+from node.run.hosts.rendezvous import StopRequestedError
 from node.run.messages import say
-from node.run.observer import Observer
 from node.run.options import Options
 from node.run.preparation import Preparation
-from node.run.protections import describe_other_writer
-from node.run.rendezvous import StopRequestedError
 from node.run.resources import Resources
-from node.run.resume import KnownRun, Resumption
-from node.run.resume_arguments import with_arguments
-from node.run.supervisor import Ending, StoppedEarly
+from node.run.restoring.resume import KnownRun, Resumption
+from node.run.writer import directories
+from node.run.writer.protections import describe_other_writer
 from node.workflows.errors import usage_errors
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
 from protocol.streams.summary import command_of

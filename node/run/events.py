@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from node.run.inventory import Checkpoint
+from node.run.checkpoint.inventory import Checkpoint
 
 
 class Events:

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 
 from node.render.text import plain
-from node.run.output.follower import leave_out
+from node.run.command.output.follower import leave_out
 
 
 def say(message: str) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.run import directories
-from node.run.launcher import Launch
+from node.run.hosts.launcher import Launch
+from node.run.writer import directories
 
 
 @dataclass(frozen=True, slots=True)

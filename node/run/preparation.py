@@ -12,18 +12,18 @@ from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import CommandError
-from node.run.agreement import Agreement, Start, watch_name
-from node.run.directories import possible_watch_names
-from node.run.launcher import ALONE
-from node.run.lease import Lease
+from node.run.command.observer import Observer
+from node.run.hosts.agreement import Agreement, Start, watch_name
+from node.run.hosts.launcher import ALONE
+from node.run.hosts.rendezvous import RegroupError, Rendezvous, StopRequestedError
+from node.run.hosts.shared_disk import all_hosts_share, host_marker
 from node.run.messages import say
-from node.run.observer import Observer
 from node.run.options import Options
-from node.run.prefetch import prefetching
-from node.run.rendezvous import RegroupError, Rendezvous, StopRequestedError
 from node.run.resources import Resources
-from node.run.resume import KnownRun, Resumption
-from node.run.shared_disk import all_hosts_share, host_marker
+from node.run.restoring.resume import KnownRun, Resumption
+from node.run.writer.directories import possible_watch_names
+from node.run.writer.lease import Lease
+from node.run.writer.prefetch import prefetching
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from protocol.shares.records import Job

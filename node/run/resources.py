@@ -6,20 +6,20 @@ from contextlib import ExitStack
 from functools import partial
 
 from node.ipc import runs
-from node.run.agent_link import AgentLink
-from node.run.directories import DirectoryLocks
+from node.run.agent.agent_link import AgentLink
+from node.run.command.observer import Observer
+from node.run.command.output.recorder import Recorder
+from node.run.command.supervisor import StopRequest, Supervisor
+from node.run.conclusion.outcome import Outcome
 from node.run.events import Events
-from node.run.inputs import Inputs
+from node.run.hosts.rendezvous import Rendezvous
+from node.run.hosts.wrappers import OtherRanks, address_of
 from node.run.messages import say
-from node.run.observer import Observer
 from node.run.options import Options
-from node.run.outcome import Outcome
-from node.run.output.recorder import Recorder
-from node.run.ownership import Ownership
-from node.run.rendezvous import Rendezvous
-from node.run.supervisor import StopRequest, Supervisor
-from node.run.watches import RunWatches
-from node.run.wrappers import OtherRanks, address_of
+from node.run.restoring.inputs import Inputs
+from node.run.restoring.watches import RunWatches
+from node.run.writer.directories import DirectoryLocks
+from node.run.writer.ownership import Ownership
 
 
 class Resources:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.run import auto_resume
+from node.run.checkpoint import auto_resume
 from tests.support.agents import running
 from tests.support.paths import ROOT
 from tests.support.programs import OFFLINE, WITH_ONLY_LOOPBACK

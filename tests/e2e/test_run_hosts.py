@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from node.run.restored_saves import RunSaves
-from node.run.saves import Saves
+from node.run.hosts.restored_saves import RunSaves
+from node.run.hosts.saves import Saves
 from storage.snapshots.entries import RESTORING
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.checkpoints import saved

@@ -12,7 +12,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.run.output.recorder import Sender, Target
+from node.run.command.output.recorder import Sender, Target
 from protocol.streams.output import SESSION_BYTES_MAX, SESSIONS_MAX
 from tests.support.agents import GENEROUS_SECONDS, lines, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures

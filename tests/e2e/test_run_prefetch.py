@@ -13,9 +13,9 @@ from node.ipc import runs
 from node.ipc.errors import CommandError
 from node.restore import restore
 from node.restore.workflow import TREE, discard_staged
-from node.run import prefetch
-from node.run.prefetch import prefetching
-from node.run.resume import KnownRun, Resumption
+from node.run.restoring.resume import KnownRun, Resumption
+from node.run.writer import prefetch
+from node.run.writer.prefetch import prefetching
 from protocol.errors import Code
 from storage import mounts
 from storage.snapshots.entries import PUBLISHING, RESTORING

@@ -222,7 +222,7 @@ def test_at_most_one_module_imports_psutil() -> None:
 # --- one rule in one place ---
 
 # These run on other machines or in a user's trainer, where the project's other modules do not exist.
-STANDALONE = ("node/mirror/endpoint/", "node/run/injected/")
+STANDALONE = ("node/mirror/endpoint/", "node/run/checkpoint/injected/")
 
 # Modules that tell subdirectories from files in a listing of their own, and why `storage.portable.walk` does not fit.
 OWN_LISTINGS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-INJECTED = "node/run/injected/spore_auto_resume/"
+INJECTED = "node/run/checkpoint/injected/spore_auto_resume/"
 QUICK, REAL = "-x tests/node/cli/test_run_auto_resume.py", "-x tests/e2e/test_auto_resume.py -k own_checkpoint"
 
 AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (

@@ -27,7 +27,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "counts a host of the previous attempt as a member",
-        "node/run/rendezvous.py",
+        "node/run/hosts/rendezvous.py",
         "if seat.is_live and not seat.note.started and seat.note.hosts == hosts",
         "if seat.is_live and seat.note.hosts == hosts",
         UNIT,
@@ -43,7 +43,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "leaves a later half in the directory of a resumed host",
-        "node/run/saves.py",
+        "node/run/hosts/saves.py",
         'aside.move(later_than(self.folder, save["path"]))',
         "pass",
         E2E + "newest_whole_step",
@@ -51,7 +51,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lets a machine keep its checkpoints when it becomes another host",
-        "node/run/plain_checkpoints.py",
+        "node/run/hosts/plain_checkpoints.py",
         "if previous != number:",
         "if False:",
         E2E + "files_of_their_own",

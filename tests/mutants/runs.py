@@ -11,7 +11,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes an unreachable cluster for a new run",
-        "node/run/resume.py",
+        "node/run/restoring/resume.py",
         'if response["caught_up"]:',
         "if True:",
         E2E + "neither_restarts",
@@ -27,7 +27,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "calls a run safe before its last snapshot is durable",
-        "node/run/flush.py",
+        "node/run/conclusion/flush.py",
         'if not snapshot["durable"]:',
         "if False:",
         E2E + "neither_restarts",
@@ -35,7 +35,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "marks a run as finished when its trainer exits 0 after a signal",
-        "node/run/outcome.py",
+        "node/run/conclusion/outcome.py",
         "    if ending.preempted:",
         "    if ending.preempted and ending.code:",
         E2E + "one_writer",
@@ -59,7 +59,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "flushes while the trainer below a killed shell is still saving",
-        "node/run/supervisor.py",
+        "node/run/command/supervisor.py",
         "            self._await_orphans(requested)",
         "            pass",
         SUPERVISOR,
@@ -67,7 +67,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "ends a save in progress with the notice signal",
-        "node/run/supervisor.py",
+        "node/run/command/supervisor.py",
         "return any(monitor.activity.is_saving() for monitor in self._monitors)",
         "return False",
         SUPERVISOR + " -k waits_for",
@@ -75,7 +75,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "marks a run as finished that Slurm has preempted",
-        "node/run/execution.py",
+        "node/run/command/execution.py",
         "return replace(ending, preempted=True)",
         "return ending",
         RESUMING + "slurm",
@@ -83,7 +83,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes a moved directory for a deleted one",
-        "node/run/directories.py",
+        "node/run/writer/directories.py",
         "if os.fstat(descriptor).st_nlink == 0:",
         "if True:",
         RESUMING + "may_delete",

@@ -106,7 +106,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "takes a file that a kill closed for a finished one",
-        "node/run/kills.py",
+        "node/run/command/kills.py",
         "if number in ABRUPT:\n            return True",
         "if number in ABRUPT:\n            return False",
         "tests/node/watch/test_kills.py -k once",

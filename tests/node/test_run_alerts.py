@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from node.run.alerting import AlertPrinter
-from node.run.redaction import command_line
+from node.run.agent.alerting import AlertPrinter
+from node.run.command.redaction import command_line
 from node.run.rehearsal import report
 from node.run.rehearsal.findings import Findings, Result
 from protocol.streams.run_reports import COMMAND_BYTES_MAX

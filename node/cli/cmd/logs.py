@@ -28,7 +28,7 @@ def logs(
     this reads the agent's journal if a systemd unit is installed, and otherwise its log file.
     """
     if subject is not None and to is not None:
-        from node.run.bucket_access import print_log_in
+        from node.run.agent.bucket_access import print_log_in
 
         print_log_in(directory, to, subject, host or 0, -1 if everything else lines, follow)
         return

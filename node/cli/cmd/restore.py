@@ -71,7 +71,7 @@ def restore(
         raise CommandError("--only cannot be combined with --list, --rollback, --hold or --release", EXIT_USAGE)
     node_of = partial(_node_of, directory, to, watched)
     if listing:
-        from node.run.restored_saves import RunSaves
+        from node.run.hosts.restored_saves import RunSaves
 
         with node_of() as data:
             _print_snapshots([*ask(data, "snapshots", name=watched), *RunSaves(data, watched).listed()], as_json)
@@ -102,7 +102,7 @@ def _node_of(directory: Path, to: str | None, name: str, **purpose: bool) -> Abs
     """Yield the data directory of the node to ask. A change to a run in a bucket is done once the context has ended."""
     if to is None:
         return nullcontext(directory)
-    from node.run.bucket_access import node_for_run
+    from node.run.agent.bucket_access import node_for_run
 
     return node_for_run(directory, to, name, lambda text: click.echo(f"spore: {plain(text)}", err=True), **purpose)
 
@@ -156,7 +156,7 @@ def _restore(
     from dataclasses import asdict
 
     from node.restore.selection import Selection
-    from node.run.restored_saves import RunSaves
+    from node.run.hosts.restored_saves import RunSaves
 
     result = RunSaves(directory, name).restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
     if as_json:

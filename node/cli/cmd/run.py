@@ -157,9 +157,9 @@ def run(
     the command's code, with 75 if the command was preempted and DIR is safe, or with 74 if DIR is not safe. For a job
     on several hosts, run it on each of them.
     """
-    from node.run.directories import main_of_new_run
-    from node.run.launcher import detect
+    from node.run.hosts.launcher import detect
     from node.run.options import InputOption, Options, ResumeOptions
+    from node.run.writer.directories import main_of_new_run
 
     given = tuple(Path(os.path.realpath(each)) for each in outputs)
     launch = detect(words, os.environ, hosts, host_rank)
@@ -192,7 +192,7 @@ def run(
 
 def _start(options: "Options", rehearse: bool, wait: float | None) -> int:
     from node.run.attempt import run_command
-    from node.run.inputs import check_options
+    from node.run.restoring.inputs import check_options
 
     check_options(options, rehearse)
     if rehearse:

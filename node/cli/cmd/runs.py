@@ -24,7 +24,7 @@ def runs(name: str | None, to: str | None, directory: Path, as_json: bool) -> No
     size and copies are those of the newest snapshot.
     """
     if to is not None:
-        from node.run.bucket_access import runs_in
+        from node.run.agent.bucket_access import runs_in
 
         rows = runs_in(directory, to, name)
     else:

@@ -14,12 +14,12 @@ from typing import Any, NoReturn
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.run.attempt import run_command
-from node.run.lease import ANSWER_SECONDS
+from node.run.command.processes import send_signal, shell_exit_code
 from node.run.messages import say
 from node.run.options import Options
-from node.run.processes import send_signal, shell_exit_code
 from node.run.rehearsal.findings import Event
 from node.run.rehearsal.guard import descendants, fork_bound
+from node.run.writer.lease import ANSWER_SECONDS
 
 SNAPSHOT_SECONDS = 5.0  # per request, so that Ctrl-C takes effect soon
 START_SECONDS = 120.0  # for the nodes to find each other, whatever `--wait` says

@@ -9,8 +9,8 @@ import sys
 import time
 from collections.abc import Collection
 
-from node.run.processes import ProcessTree, send_signal, shell_exit_code
-from node.run.supervisor import PR_SET_CHILD_SUBREAPER, STOPPING, bind_to
+from node.run.command.processes import ProcessTree, send_signal, shell_exit_code
+from node.run.command.supervisor import PR_SET_CHILD_SUBREAPER, STOPPING, bind_to
 
 POLL_SECONDS = 0.05
 KILL_SECONDS = 30.0  # a process that survives this long belongs to another user, or waits for a device

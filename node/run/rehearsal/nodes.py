@@ -21,7 +21,7 @@ from node.host.cloud_detection import MACHINE_VARIABLES
 from node.host.interpreter import python_running
 from node.ipc.errors import AgentStartingError, CommandError
 from node.pki.identity import begin_join, init_identity, install_identity
-from node.run.supervisor import bind_to
+from node.run.command.supervisor import bind_to
 from node.workflows import HOSTS_FILE
 from node.workflows.background import LOG, NOT_INHERITED, agent_process
 from protocol.errors import Code

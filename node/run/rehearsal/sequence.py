@@ -15,6 +15,7 @@ from pathlib import Path
 from node.ipc import runs
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import plain
+from node.run.command.supervisor import KILL_SHARE
 from node.run.events import Events
 from node.run.messages import say
 from node.run.options import Options
@@ -26,7 +27,6 @@ from node.run.rehearsal.folders import Folders
 from node.run.rehearsal.guard import Guard, Interrupted, kill_descendants
 from node.run.rehearsal.nodes import HOLDER, MACHINES, NOTICE_SECONDS, Nodes
 from node.run.rehearsal.outside import OutsideWrites
-from node.run.supervisor import KILL_SHARE
 from node.workflows.errors import row_code, usage_errors
 from protocol.errors import Code
 

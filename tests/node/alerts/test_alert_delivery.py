@@ -16,7 +16,7 @@ from node.alerts import delivery
 from node.alerts.payload import payload_of
 from node.alerts.settings import TO_VARIABLE, Settings
 from node.host import trust_store
-from node.run.environment import inherited
+from node.run.checkpoint.environment import inherited
 from protocol.alerts.sender import Failure
 from protocol.alerts.values import MESSAGE_BYTES_MAX, Event, Notice, new_alert
 from tests.support.agents import tool

@@ -1,8 +1,8 @@
 """Multi-host runs of a trainer that counts its steps from zero in each epoch."""
 
-from node.run.plain_checkpoints import newest_in
-from node.run.save_steps import newest_step
-from node.run.trackers import later_than
+from node.run.hosts.plain_checkpoints import newest_in
+from node.run.hosts.save_steps import newest_step
+from node.run.hosts.trackers import later_than
 from protocol.holds import Cause
 from protocol.streams import save_rollback
 from protocol.streams.save_history import cause_between

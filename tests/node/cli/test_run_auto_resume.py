@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.run import auto_resume
-from node.run.environment import command_environment
-from node.run.injected.spore_auto_resume import lightning, records, resumption
-from node.run.injected.spore_auto_resume.identity import Identity, identify
-from node.run.injected.spore_auto_resume.ranks import Ranks
+from node.run.checkpoint import auto_resume
+from node.run.checkpoint.environment import command_environment
+from node.run.checkpoint.injected.spore_auto_resume import lightning, records, resumption
+from node.run.checkpoint.injected.spore_auto_resume.identity import Identity, identify
+from node.run.checkpoint.injected.spore_auto_resume.ranks import Ranks
 from tests.support.folders import write_folder
 
 

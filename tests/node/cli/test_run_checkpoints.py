@@ -14,8 +14,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.ipc.errors import CommandError
-from node.run import coverage, ranking, shell
-from node.run.directories import (
+from node.run.checkpoint import ranking
+from node.run.checkpoint.inventory import Inventory
+from node.run.checkpoint.resume_arguments import filled, with_arguments
+from node.run.command import coverage, shell
+from node.run.events import Events
+from node.run.hosts.launcher import Launch, detect, is_local, restarts_workers
+from node.run.preparation import warn_of_former_name
+from node.run.restoring.resume import Resumption
+from node.run.writer.directories import (
     DirectoryLocks,
     further_directories,
     main_of_known_run,
@@ -23,12 +30,6 @@ from node.run.directories import (
     outermost,
     watch_names,
 )
-from node.run.events import Events
-from node.run.inventory import Inventory
-from node.run.launcher import Launch, detect, is_local, restarts_workers
-from node.run.preparation import warn_of_former_name
-from node.run.resume import Resumption
-from node.run.resume_arguments import filled, with_arguments
 from protocol.errors import Code
 
 KEYS = {"full": "fc.weight param_groups", "weights": "fc.weight", "optimizer": "weight_decay param_groups"}

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.run import flush
-from node.run.supervisor import Ending
+from node.run.command.supervisor import Ending
+from node.run.conclusion import flush
 from protocol.errors import Code
 
 INCOMPLETE = {"path": "checkpoint-5", "why": "lacks a file", "why_code": Code.CHECKPOINT_INCOMPLETE.value}

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import NOTE_BYTES_MAX
-from node.run.launcher import Launch, detect
-from node.run.own_steps import step_id_of
-from node.run.plain_checkpoints import STEPS_MAX
-from node.run.rendezvous import TEXT_MAX, Note, Seat, job_of, members_among, stop_request
-from node.run.save_steps import SAVES_MAX, newest_step
+from node.run.hosts.launcher import Launch, detect
+from node.run.hosts.own_steps import step_id_of
+from node.run.hosts.plain_checkpoints import STEPS_MAX
+from node.run.hosts.rendezvous import TEXT_MAX, Note, Seat, job_of, members_among, stop_request
+from node.run.hosts.save_steps import SAVES_MAX, newest_step
 from storage.portable.errors import DamagedError
 from storage.portable.shares import clashes, common_items, needs_of
 from tests.support.checkpoints import REAL_METADATA

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from node.ipc import runs
-from node.run import ranking
-from node.run.coverage import Coverage
-from node.run.environment import CommandFiles
+from node.run.checkpoint import ranking
+from node.run.checkpoint.environment import CommandFiles
+from node.run.checkpoint.inventory import LINKS_MAX, Checkpoint, Inventory, Scan
+from node.run.command.coverage import Coverage
+from node.run.command.observer import Observer
 from node.run.events import Events
-from node.run.inventory import LINKS_MAX, Checkpoint, Inventory, Scan
-from node.run.observer import Observer
 from node.run.options import Options, ResumeOptions
 from node.watch import read_probe
 from node.watch.update import Update
@@ -132,7 +132,7 @@ def test_only_the_temporary_directory_of_a_killed_attempt_is_deleted(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (tmp_path / "spore-run-mine").mkdir()
     live = CommandFiles()
-    killed = "import os; from node.run.environment import *; files = CommandFiles(); os._exit(0)"
+    killed = "import os; from node.run.checkpoint.environment import *; files = CommandFiles(); os._exit(0)"
     subprocess.run([sys.executable, "-c", killed], env=os.environ | {"TMPDIR": str(tmp_path)}, cwd=ROOT, check=True)
     assert len(list(tmp_path.iterdir())) == 3
     CommandFiles().close()

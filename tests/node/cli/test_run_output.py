@@ -19,18 +19,18 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.run.output.follower import Follower
-from node.run.output.recorder import BURST_CHARACTERS, Backlog
-from node.run.output.relay import KEPT_BYTES_MAX
-from node.run.output.transcript import LINE_CHARACTERS_MAX, ROWS_MAX, Transcript
+from node.run.command.output.follower import Follower
+from node.run.command.output.recorder import BURST_CHARACTERS, Backlog
+from node.run.command.output.relay import KEPT_BYTES_MAX
+from node.run.command.output.transcript import LINE_CHARACTERS_MAX, ROWS_MAX, Transcript
 from protocol.streams import output
 from storage.segments.text import TextSegment, decode, encode, harmless
 from tests.support.paths import ROOT
 
 SUPERVISE = """
 import os, sys
-from node.run.output.recorder import Recorder, Target
-from node.run.supervisor import Supervisor
+from node.run.command.output.recorder import Recorder, Target
+from node.run.command.supervisor import Supervisor
 supervisor = Supervisor(None, print)
 with supervisor.signals_blocked():
     recorder = Recorder(Target("/dev/null/no-agent", "run", "0" * 8, 0, 1), supervisor.agents, print)
@@ -65,8 +65,8 @@ def test_outputs_to_one_file_keep_their_order_and_are_complete_at_the_exit(tmp_p
 RECORD = """
 import os, sys
 from node.run.messages import say
-from node.run.output.recorder import Recorder, Sender, Target
-from node.run.supervisor import Supervisor
+from node.run.command.output.recorder import Recorder, Sender, Target
+from node.run.command.supervisor import Supervisor
 record = open(sys.argv[1], "w", buffering=1)
 Sender.send = lambda self, text, unfinished, ended: record.write(text)
 exec(sys.argv[2])
@@ -165,7 +165,7 @@ def test_a_killed_relay_is_replaced() -> None:
 
 @pytest.mark.parametrize("fault", ["sys.executable = '/missing'", "relay.__file__ = '/missing'"])
 def test_the_supervisor_forwards_if_the_relay_cannot_be_restarted(fault: str) -> None:
-    script = SUPERVISE.replace("ending =", f"from node.run.output import relay\n{fault}\nending =")
+    script = SUPERVISE.replace("ending =", f"from node.run.command.output import relay\n{fault}\nending =")
     words = [*PYTHON, script, "sh", "-c", "echo ready; read line; seq 500000; echo last >&2"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, **PIPES) as process:
         try:

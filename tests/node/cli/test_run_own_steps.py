@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from node.ipc.errors import CommandError
-from node.run.agreement import _later_paths
-from node.run.own_steps import step_ids_of
-from node.run.plain_checkpoints import steps_of
-from node.run.rendezvous import Note
-from node.run.resume import Resumption
-from node.run.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
+from node.run.hosts.agreement import _later_paths
+from node.run.hosts.own_steps import step_ids_of
+from node.run.hosts.plain_checkpoints import steps_of
+from node.run.hosts.rendezvous import Note
+from node.run.hosts.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
+from node.run.restoring.resume import Resumption
 from node.watch.checkpoints import Found
 from protocol.steps import newest_of, step_of
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.ipc.errors import CommandError
-from node.run import resume
+from node.run.restoring import resume
 from protocol.errors import Code
 
 

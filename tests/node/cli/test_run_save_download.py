@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from node.ipc.errors import CommandError
-from node.run.agreement import Agreement
-from node.run.resume import KnownRun, Resumption
-from node.run.save_download import LocalFiles, SaveDownload
+from node.run.hosts.agreement import Agreement
+from node.run.hosts.save_download import LocalFiles, SaveDownload
+from node.run.restoring.resume import KnownRun, Resumption
 from protocol.errors import Code
 from storage.portable.shares import PARTIAL, needs_of
 from tests.support.folders import write_folder

@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 # NOTICE_SIGNAL NOTICE_FILE COMMAND...; the file holds the seconds that a notice leaves.
 SUPERVISE = """
 import os, sys, time
-from node.run.supervisor import StopRequest, Supervisor
+from node.run.command.supervisor import StopRequest, Supervisor
 notices = []
 def requested():
     if not notices and os.path.exists(sys.argv[2]):

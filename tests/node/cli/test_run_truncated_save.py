@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.run.inventory import Inventory
+from node.run.checkpoint.inventory import Inventory
 from node.watch.reads import Reads
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.ingest.checkpoints import formats, frameworks, pickles
-from node.run import contents
+from node.run.checkpoint import contents
 from node.watch.checkpoints import framework_at, inspect
 from node.workflows.get import resuming
 from storage.blobstore import staged_bytes

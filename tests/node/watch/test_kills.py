@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 SUPERVISE = """
 import pathlib, sys
-from node.run.supervisor import Supervisor
+from node.run.command.supervisor import Supervisor
 Supervisor(None, print, [pathlib.Path.cwd()]).run(sys.argv[1:], {"PATH": "/usr/bin:/bin"}, lambda: None)
 """
 PRELUDE = """

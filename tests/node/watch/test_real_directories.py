@@ -15,7 +15,7 @@ import pytest
 
 from node.ipc.errors import CommandError
 from node.restore import set_aside_torn
-from node.run.resume import Resumption, _reason_to_wait
+from node.run.restoring.resume import Resumption, _reason_to_wait
 from node.watch import content
 from node.watch.checkpoints import checkpoints_in, newest_checkpoint
 from protocol.errors import Code

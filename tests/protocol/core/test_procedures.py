@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from node.run.agent_link import ANSWER_SECONDS
-from node.run.flush import STEP_SECONDS
+from node.run.agent.agent_link import ANSWER_SECONDS
+from node.run.conclusion.flush import STEP_SECONDS
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m

@@ -1,0 +1,119 @@
+"""Finds or starts the agent that stores a run, sends it requests, and stops it if it serves only this attempt."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.run.agent import alerting
+from node.run.agent.nodes import join_if_needed
+from node.run.command.supervisor import Supervisor
+from node.run.messages import say
+from node.run.options import Options
+from node.run.writer.lease import ANSWER_SECONDS
+from node.workflows.background import ensure_agent
+from node.workflows.errors import usage_errors
+from protocol.errors import Code
+
+if TYPE_CHECKING:
+    from node.run.agent.bucket import BucketLease
+
+
+class AgentLink:
+    """The agent of one attempt. `directory` is its data directory. Methods raise CommandError."""
+
+    def __init__(self, directory: Path, supervisor: Supervisor) -> None:
+        self.directory = directory
+        self.bucket: BucketLease | None = None  # with `--to`; the agent is then a private node of this run
+        self.was_started_here = False
+        self.stops_with_attempt = False
+        self._supervisor = supervisor
+
+    def connect(self, options: Options) -> None:
+        """Make sure that an agent runs: this machine's node of the cluster, or with `--to` a private node.
+
+        The agent keeps the run's leases and snapshots, so nothing can be restored or stored without one.
+        """
+        if options.to is None:
+            alerting.warn_of_unused_variable(say)
+            join_if_needed(self.directory, options.node, options.wait_seconds, say)
+        else:
+            from node.objectstore.configured import location_of
+            from node.run.agent.bucket import BucketLease, private_node
+
+            with usage_errors(ValueError):
+                location = location_of(options.to, options.data)
+            self.bucket = BucketLease(location, options.name, say)
+            self.bucket.read()  # fail now if the bucket or the credentials are wrong
+            self.directory = private_node(options.data, location, options.name)
+            alerting.pass_on_settings(options.data, self.directory, say)
+        self.ensure_running()
+
+    def ensure_running(self) -> None:
+        """Start the agent unless it runs, and decide whether it must be stopped when the attempt ends.
+
+        A cluster's agent normally stays, because it serves other runs and nodes too. A private node has no use after
+        its run.
+        """
+        with self._supervisor.signals_unblocked():  # the agent would inherit blocked signals
+            agent = ensure_agent(self.directory)
+        if agent.child:
+            # The supervisor must not signal or await this child as a process of the command.
+            self._supervisor.agents.add(agent.process)
+            self.was_started_here = True
+        serves_only_this_run = self.bucket is not None
+        dies_with_this_process = agent.child and os.getpid() == 1  # the kernel kills all processes when PID 1 exits
+        if serves_only_this_run or dies_with_this_process:
+            self.stops_with_attempt = True
+
+    def restart_if_ours(self) -> None:
+        """Restart an agent that this process started. Any other agent has an owner, who may have stopped it."""
+        if self.was_started_here:
+            self.ensure_running()
+
+    def keep_uploading(self) -> None:
+        """Leave the agent running after a failed flush, so that it can finish the upload. PID 1 cannot do that."""
+        if os.getpid() != 1:
+            self.stops_with_attempt = False
+
+    def adopt_from_bucket(self, watch_names: Iterable[str]) -> None:
+        """With `--to`, have the private node learn these watches' snapshots, holds and last result from the bucket.
+
+        The node has no peers to tell it of earlier attempts, so on a new machine an existing run would otherwise look
+        new.
+        """
+        if self.bucket is None:
+            return
+        from node.workflows.adopt import adopt_stream
+
+        for name in watch_names:
+            adopt_stream(self.directory, f"watch/{name}")
+
+    def ask(self, request: str, **arguments: Any) -> Any:
+        """Send one request on a new connection, so that any thread may ask. Raises TimeoutError if the agent hangs."""
+        with Client(self.directory, ANSWER_SECONDS) as client:
+            return client.ask(request, **arguments)
+
+    def ask_if_supported(self, request: str, **arguments: Any) -> Any:
+        """Send an optional request. Returns None if the agent runs an older release that does not know it.
+
+        An agent may have been running since before an upgrade, and that must not keep the command from starting.
+        """
+        try:
+            return self.ask(request, **arguments)
+        except CommandError as error:
+            if error.code is not Code.UNSUPPORTED_REQUEST:
+                raise
+        return None
+
+    def stop(self) -> None:
+        """Shut the agent down. A failure is ignored, because the attempt's result is decided by now."""
+        from node.workflows.lifecycle import stop_agent
+
+        with suppress(CommandError):
+            stop_agent(self.directory)

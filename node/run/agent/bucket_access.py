@@ -1,0 +1,217 @@
+"""`--to` of `restore`, `runs` and `logs`: a temporary node that knows runs from their bucket, for one command.
+
+The node never runs a scheduled backup, so it prunes nothing while the run may be live on another machine. It uploads
+only holds and the result of a rollback.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from node.host.atomic_files import make_node_folder
+from node.ipc import runs
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.objectstore.configured import location_of
+from node.objectstore.locations import Location
+from node.objectstore.values import BucketError
+from node.run.agent.bucket import POLL_SECONDS, BucketLease, prepare_node, run_names
+from node.run.logs import print_log
+from node.workflows.adopt import adopt_stream
+from node.workflows.background import ensure_agent
+from node.workflows.errors import row_code, usage_errors
+from node.workflows.lifecycle import stop_agent
+from protocol.errors import Code
+from protocol.streams.output import output_stream
+from protocol.streams.summary import short_name, stream_of
+
+DELETION_SECONDS = 150.0  # for another node to finish the deletion that it has announced
+REFRESH_SECONDS = 5.0  # for `logs --follow`; each refresh lists two streams twice
+
+
+@contextmanager
+def node_for_run(
+    data: Path, url: str, name: str, say: Callable[[str], None], *, holds: bool = False, rolls_back: bool = False
+) -> Iterator[Path]:
+    """Yield the data directory of a started node that has adopted a run. Raises CommandError.
+
+    `spore restore --to` works through an agent, and this machine may have none. The node adopts the run by reading its
+    records from the bucket. A caller that `holds` or releases a snapshot, or `rolls_back`, has succeeded only once the
+    context has ended: its records are then in the bucket.
+    """
+    name = short_name(name)
+    changes_run = holds or rolls_back
+    run = name if changes_run else name.partition(runs.DIRECTORY)[0]  # a further directory can only be read
+    runs.require_run_name(run)
+    with _bucket_at(url, data) as location, ExitStack() as stack:
+        lease = BucketLease(location, run, say)
+        lease.read()  # fail now if the bucket or the credentials are wrong
+        if holds:
+            lease.require_writer_honors_holds()
+        if rolls_back:
+            stack.enter_context(lease.held_for_rollback())
+        directory = stack.enter_context(_temporary_node(data, location, run))
+        if not adopt_stream(directory, stream_of(name)):
+            raise CommandError(f"{url} has no snapshot of {name}; check the name and the URL", code=Code.NOT_FOUND)
+        if name == run:
+            for other in sorted(lease.watches):
+                adopt_stream(directory, stream_of(other))
+        if rolls_back:
+            _ensure_lease(directory, run)
+        yield directory
+        if changes_run:
+            _store_holds_and_lease(directory, run)
+
+
+def runs_in(data: Path, url: str, name: str | None) -> list[dict[str, Any]]:
+    """Return the rows of `spore runs` for a bucket, or only that of the run `name`. Raises CommandError.
+
+    No cluster knows these runs. Their leases give the states, and a temporary node reads the rest from the bucket.
+    """
+    with _bucket_at(url, data) as location:
+        names = run_names(location) if name is None else [runs.require_run_name(name)]
+        lease_fields = {run: _lease_fields(location, run) for run in names}
+        rows = []
+        if any(lease_fields.values()):
+            with _temporary_node(data, location, "runs") as directory:
+                rows = _run_rows(directory, lease_fields)
+    if name is None:
+        return rows
+    if not rows:
+        raise _no_such_run_error(url, name)
+    return [rows[0] | {"attempts": []}]  # only a cluster records them
+
+
+def _lease_fields(location: Location, run: str) -> dict[str, Any]:
+    """Return the state, node and exit code in a run's lease, or {} if the bucket has no such run."""
+    return BucketLease(location, run, say=lambda message: None).run_fields()
+
+
+def _run_rows(directory: Path, lease_fields: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
+    """Have a temporary node adopt and list some runs. It cannot see their machines, so the leases give the states."""
+    for run in lease_fields:
+        if adopt_stream(directory, stream_of(run)):
+            _ensure_lease(directory, run)
+    with Client(directory) as client:
+        return [row | lease_fields[row["name"]] for row in client.ask("runs")]
+
+
+def print_log_in(data: Path, url: str, run: str, host: int, lines: int, follow: bool) -> None:
+    """Print a run's output from a bucket, like `print_log`. Raises CommandError.
+
+    `spore logs --to` may run on a machine without an agent, so a temporary node reads the bucket.
+    """
+    with _bucket_at(url, data) as location:
+        if not _lease_fields(location, runs.require_run_name(run)):
+            raise _no_such_run_error(url, run)
+        with _temporary_node(data, location, run) as directory:
+            due = 0.0
+
+            def refresh() -> None:
+                """Learn the run's newest state and output from the bucket, unless that was done a moment ago."""
+                nonlocal due
+                if time.monotonic() >= due:
+                    adopt_stream(directory, stream_of(run))  # first, so that a finished run has all its output
+                    adopt_stream(directory, output_stream(run, host))
+                    due = time.monotonic() + REFRESH_SECONDS
+
+            refresh()
+            print_log(directory, run, host, lines, follow, refresh)
+
+
+def _no_such_run_error(url: str, name: str) -> CommandError:
+    """Return the error for a run that has no lease in the bucket."""
+    return CommandError(f"{url} has no run {name}; `spore runs --to {url}` lists its runs", code=Code.NOT_FOUND)
+
+
+@contextmanager
+def _bucket_at(url: str, data: Path) -> Iterator[Location]:
+    """Parse a bucket's URL, and turn the block's BucketError into a CommandError."""
+    with usage_errors(ValueError):
+        location = location_of(url, data)
+    try:
+        yield location
+    except BucketError as error:
+        raise CommandError(str(error), code=error.code) from error
+
+
+@contextmanager
+def _temporary_node(data: Path, location: Location, run: str) -> Iterator[Path]:
+    """Yield the data directory of a new node that reads a bucket. Afterwards, stop its agent and delete it.
+
+    Commands with `--to` need an agent to read a run, also on a machine that has never run it. The node makes no
+    scheduled backup, so it prunes nothing of a live run.
+    """
+    with usage_errors(writing=data):
+        make_node_folder(data / "runs")
+        directory = Path(tempfile.mkdtemp(prefix=f".{run[:20]}-", dir=data / "runs"))
+    with _cleanup_on_signals():
+        try:
+            prepare_node(directory, location, uploads=False)
+            ensure_agent(directory)
+            yield directory
+        finally:
+            with suppress(CommandError):
+                stop_agent(directory, now=True)
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+@contextmanager
+def _cleanup_on_signals() -> Iterator[None]:
+    """Turn the first SIGTERM or SIGHUP into SystemExit, so that the caller's cleanup runs and stops the agent.
+
+    The agent has its own session, and would outlive a kill of this process.
+    """
+    fatal = []
+    if threading.current_thread() is threading.main_thread():  # no other thread may set a handler
+        fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
+
+    def set_handlers(handler: Callable[[int, object], None] | signal.Handlers) -> None:
+        for number in fatal:
+            signal.signal(number, handler)
+
+    def exit_once(number: int, frame: object) -> None:
+        set_handlers(signal.SIG_IGN)  # `timeout` signals both the command and its group
+        raise SystemExit(128 + number)
+
+    set_handlers(exit_once)
+    try:
+        yield
+    finally:
+        set_handlers(signal.SIG_DFL)
+
+
+def _ensure_lease(directory: Path, run: str) -> None:
+    """Give the node a lease record of the run, which an older release did not store in the bucket."""
+    with Client(directory) as client:
+        if not client.ask("run_state", run=run, timeout_seconds=POLL_SECONDS)["state"]:
+            token = secrets.token_hex(8)
+            client.ask("run_begin", run=run, token=token)
+            client.ask("run_end", run=run, token=token, state=runs.STOPPED, exit_code=0)
+
+
+def _store_holds_and_lease(directory: Path, run: str) -> None:
+    """Upload the node's holds and lease to the bucket. Raises CommandError if a held snapshot may still be deleted.
+
+    Another node may have announced a deletion before it saw a hold. This waits to see whether the snapshot survives.
+    """
+    until = time.monotonic() + DELETION_SECONDS
+    while True:
+        with Client(directory) as client:
+            unsafe_holds = client.ask("adopt_stream", name=stream_of(run))["unsafe_holds"]
+        if not unsafe_holds:
+            return
+        hold = unsafe_holds[0]
+        code = row_code(hold, Code.NOT_FOUND)
+        if code is not Code.IN_PROGRESS or time.monotonic() > until:
+            raise CommandError(f"snapshot {hold['snapshot']} of {run} is not held: {hold['why']}", code=code)
+        time.sleep(POLL_SECONDS)

@@ -1,0 +1,1 @@
+"""Step 4 of `spore run`: chooses the checkpoint and passes it to the command. Start with `ranking`."""

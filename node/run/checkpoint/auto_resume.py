@@ -1,0 +1,35 @@
+"""Adds the code in `injected` to a command's environment, so that its Transformers and Lightning trainers resume."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, RESUMING
+
+SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
+INJECTED = str(Path(__file__).resolve().with_name("injected"))
+
+
+def environment(env: Mapping[str, str], run: str) -> dict[str, str]:
+    """Return the variables to add to `env`, which is the command's whole environment so far.
+
+    They make each Python process of the command import spore's `sitecustomize`, which patches the trainers. The random
+    word lets that code tell this attempt's training calls from those of earlier attempts.
+    """
+    if env.get(SWITCH_VARIABLE) == "0":
+        return {}
+    search_path = [INJECTED]
+    if env.get("PYTHONPATH"):  # an empty entry would add the current directory
+        search_path.append(env["PYTHONPATH"])
+    return {"PYTHONPATH": os.pathsep.join(search_path), ATTEMPT_VARIABLE: f"{run}/{secrets.token_hex(8)}"}
+
+
+def is_resuming(command_files: Path | None) -> bool:
+    """Whether the command's latest training call was passed its own checkpoint.
+
+    Its saves then do not mean that the command started over, even if the run's newest checkpoint is a later model's.
+    """
+    return command_files is not None and (command_files / RESUMING).exists()

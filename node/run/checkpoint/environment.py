@@ -1,0 +1,172 @@
+"""Tells the command about its run and its checkpoints, through variables and through files that are kept current."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shlex
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from node.alerts.settings import TO_VARIABLE
+from node.ipc.address import FOLDER_VARIABLE
+from node.run.agent.nodes import TOKEN_VARIABLE
+from node.run.checkpoint import auto_resume
+from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE
+from node.run.checkpoint.inventory import Checkpoint
+from node.run.options import Options
+from storage.portable.no_follow import FOLDER_FLAGS
+
+RESUME_VARIABLE = "SPORE_RESUME_FROM"
+LIST_VARIABLE = "SPORE_CHECKPOINTS_FILE"
+FOLDERS_VARIABLE = "SPORE_RUN_DIRS"
+AUTOMATIC_VARIABLE = "SPORE_AUTO_RESUME"
+TEMPORARY_PREFIX = "spore-run-"
+
+# torchrun starts its workers with the program in $PYTHON_EXEC (torch/distributed/run.py, config_from_args), and counts
+# its restarts in $TORCHELASTIC_RESTART_COUNT. A restarted worker waits up to a minute for a scan that began after the
+# crash. Without a $PYTHON_EXEC of the user's, the interpreter is the first word of torchrun's own command line.
+_WORKER = """#!/bin/sh
+here=${0%/*} waited=0
+if [ "${TORCHELASTIC_RESTART_COUNT:-0}" != 0 ] && true >"$here/request-$$"; then
+    while [ -e "$here/request-$$" ] && [ $((waited += 1)) -le 600 ]; do sleep 0.1; done
+fi
+. "$here/current.sh"
+exec "${PYTHON_EXEC:-$(tr '\\0' '\\n' <"/proc/$PPID/cmdline" | head -n 1)}" "$@"
+"""
+
+
+def inherited() -> dict[str, str]:
+    """Return this process's variables for the command, without secrets that it might print, and without stale paths."""
+    own = (TOKEN_VARIABLE, TO_VARIABLE, RESUME_VARIABLE, LIST_VARIABLE, AGAIN_VARIABLE)
+    return {key: value for key, value in os.environ.items() if key not in own}
+
+
+def command_environment(
+    options: Options, node_directory: Path, checkpoint: Checkpoint | None, files: CommandFiles
+) -> dict[str, str]:
+    """Return the variables that the command of each rank gets in addition to the `inherited` ones.
+
+    Through them a script or spore's injected code finds the agent, the run's directories and the checkpoint to resume
+    from.
+    """
+    variables = {
+        FOLDER_VARIABLE: str(node_directory),
+        FOLDERS_VARIABLE: os.pathsep.join(map(str, options.folders)),
+    }
+    if checkpoint is not None:
+        variables[RESUME_VARIABLE] = str(checkpoint.absolute)
+    if options.again:
+        variables[AGAIN_VARIABLE] = "1"
+    if not options.resume.automatic:
+        variables[AUTOMATIC_VARIABLE] = "0"
+    variables |= auto_resume.environment(inherited() | variables, options.name)
+    return variables | files.variables
+
+
+class CommandFiles:
+    """A private temporary directory with the list of checkpoints. Without one, `folder` is None and nothing fails.
+
+    The directory is locked while it is in use, which also keeps systemd-tmpfiles from aging it out (tmpfiles.d(5)).
+    """
+
+    def __init__(self) -> None:
+        self.folder: Path | None = None
+        self.variables: dict[str, str] = {}
+        self._lock = ExitStack()
+        with suppress(OSError):
+            _delete_abandoned()
+        with suppress(OSError):
+            self.folder = Path(tempfile.mkdtemp(prefix=TEMPORARY_PREFIX))
+            self.variables[LIST_VARIABLE] = str(self.folder / "checkpoints.json")
+            self._lock.enter_context(_locked(self.folder))
+            (self.folder / _marker_name()).touch()
+
+    def close(self) -> None:
+        """Delete the directory, and release its lock."""
+        if self.folder is not None:
+            shutil.rmtree(self.folder, ignore_errors=True)
+        self._lock.close()
+
+    def wrap_workers(self) -> bool:
+        """Make torchrun start its workers through a script that adds the current checkpoint. Returns if it will."""
+        self._write_atomically("worker", _WORKER, mode=0o700)
+        if self.folder is None or not os.access(self.folder / "worker", os.X_OK):  # false on a noexec mount
+            return False
+        self.variables["PYTHON_EXEC"] = str(self.folder / "worker")
+        return True
+
+    def publish(self, order: Sequence[Checkpoint], arguments: Sequence[str]) -> None:
+        """Replace the list of checkpoints, and the resume arguments for workers that torchrun restarts.
+
+        The observer calls this whenever the checkpoints change, so that a restarted worker resumes from the newest save
+        and not from the attempt's first checkpoint.
+        """
+        rows = [{"path": str(each.absolute), "step": each.step, "saved_at": each.saved_ns / 1e9} for each in order]
+        self._write_atomically("checkpoints.json", json.dumps({"checkpoints": rows}))
+        if "PYTHON_EXEC" in self.variables:
+            newest = str(order[0].absolute) if order else ""
+            values = {RESUME_VARIABLE: newest, "PYTHON_EXEC": os.getenv("PYTHON_EXEC")}  # the user's own interpreter
+            self._write_atomically("current.sh", f'{_exports(values)}set -- "$@" {shlex.join(arguments)}\n')
+
+    def requests(self) -> list[Path]:
+        """Return the files of the workers that wait for a scan. Deleting its file lets a worker start."""
+        with suppress(OSError):
+            if self.folder is not None and "PYTHON_EXEC" in self.variables:
+                return list(self.folder.glob("request-*"))
+        return []
+
+    def _write_atomically(self, name: str, text: str, mode: int = 0o600) -> None:
+        """Replace a file so that the command never reads a part of it. A failure must not end the run."""
+        if self.folder is not None:
+            with suppress(OSError):
+                temporary = self.folder / f".{name}"
+                temporary.write_bytes(os.fsencode(text))
+                temporary.chmod(mode)
+                temporary.rename(self.folder / name)
+
+
+def _marker_name() -> str:
+    """Name the file that marks a directory as ours. Another host that shares $TMPDIR may not see the lock."""
+    return f".locked-on-{socket.gethostname()}"
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Lock a directory, which shows that its attempt is alive. Raises OSError if another has it.
+
+    The kernel releases the lock when the attempt is killed, so `_delete_abandoned` can tell which directories are no
+    longer in use.
+    """
+    descriptor = os.open(folder, FOLDER_FLAGS)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _delete_abandoned() -> None:
+    """Delete the temporary directories of killed attempts: those that this user marked here, and nobody has locked.
+
+    A killed attempt cannot clean up, so each kill would otherwise leave one directory behind.
+    """
+    for folder in Path(tempfile.gettempdir()).glob(f"{TEMPORARY_PREFIX}*"):
+        with suppress(OSError):  # it has no marker, or it is locked
+            marker = (folder / _marker_name()).lstat()
+            if marker.st_uid == os.geteuid():
+                with _locked(folder):
+                    shutil.rmtree(folder)
+
+
+def _exports(values: Mapping[str, str | None]) -> str:
+    """Return shell commands that set these variables, and unset those without a value."""
+    lines = []
+    for name, value in values.items():
+        lines.append(f"export {name}={shlex.quote(value)}\n" if value else f"unset {name}\n")
+    return "".join(lines)

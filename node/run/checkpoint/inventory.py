@@ -1,0 +1,354 @@
+"""Lists the checkpoints in a run's directories again and again, while the command runs.
+
+A scan opens only the files that have changed since the last one. Otherwise it would count as the command's read of the
+restored checkpoint. Inspecting a changed directory opens its unchanged files too, which `forbid_opening` prevents.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import NamedTuple
+
+from node.ingest.checkpoints.frameworks import Framework, is_temp_file, whole
+from node.ingest.checkpoints.inspection import has_writer
+from node.ingest.checkpoints.names import is_log, may_be_save
+from node.run.checkpoint.contents import Contents, contents_of
+from node.watch.attempts import files_in
+from node.watch.checkpoints import NEVER_FINISHED, framework_at, inspect, is_cut_off, mark_of, save_at
+from node.watch.exclusions import Scope, included_entries
+from node.watch.unclosed import UnclosedFiles
+from protocol.errors import SporeError
+from protocol.fleet import path_matches
+from protocol.steps import is_setting, step_of
+
+LINKS_MAX = 100  # that one scan reports; a directory of links to data may have millions
+
+NAMES_CHECKPOINTS = re.compile(r"checkpoint|ckpt", re.IGNORECASE)
+_ANY_DIRECTORY = Framework("a trainer", (whole,))
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A checkpoint file or directory. `path` is relative to `root`, which is one of the run's directories."""
+
+    root: Path
+    path: str
+    saved_ns: int = 0
+    size: int = 0
+    contents: Contents = Contents.UNKNOWN
+    whole: bool = True
+    mark: int = 0  # changes with every write, but not with a rename
+    links: tuple[Path, ...] = ()  # the symlinks inside it
+
+    @property
+    def absolute(self) -> Path:
+        """The checkpoint's full path, as the command gets it."""
+        return self.root / self.path
+
+    @property
+    def step(self) -> int | None:
+        """The training step in the checkpoint's name, if it has one."""
+        return step_of(self.path)
+
+    @property
+    def label(self) -> str:
+        """The checkpoint's name in messages. If the run's directory is itself the checkpoint, that is its path."""
+        return self.path or str(self.root)
+
+
+@dataclass(slots=True)
+class Scan:
+    """The result of one scan. `checkpoints` has the whole ones."""
+
+    checkpoints: list[Checkpoint] = field(default_factory=list)
+    unfinished: list[Checkpoint] = field(default_factory=list)  # directories, or this host's shares of them
+    links: list[Path] = field(default_factory=list)
+    has_files: bool = False
+
+    def add_links(self, links: Sequence[Path]) -> None:
+        """Remember a bounded number of symlinks. Links to data must not crowd out one named like checkpoints."""
+        for link in links:
+            limit = 2 * LINKS_MAX if NAMES_CHECKPOINTS.search(link.name) else LINKS_MAX
+            if len(self.links) < limit:
+                self.links.append(link)
+
+
+@dataclass(slots=True)
+class _Unopened:
+    """A directory whose files must not be opened."""
+
+    checkpoint: Checkpoint
+    state_ns: int  # when its state was written last
+    last_mark: int  # in the last scan
+
+
+class _Result(NamedTuple):
+    """The result of a scan for one path. `checkpoint` is None if the path only has a checkpoint's name."""
+
+    mark: int
+    checkpoint: Checkpoint | None
+
+
+class _FileState(Enum):
+    WHOLE = auto()
+    UNFINISHED = auto()
+    NO_SAVE = auto()
+
+
+def matches(globs: Sequence[str], path: str) -> bool:
+    """Whether a glob of `--checkpoints` selects a path. A glob without a slash matches a name at any depth."""
+    return any(path_matches(glob if "/" in glob else f"**/{glob}", path) for glob in globs)
+
+
+class Inventory:
+    """Finds the checkpoints that `globs` select or, without any, those that a watch recognizes."""
+
+    def __init__(self, roots: Sequence[Path], globs: Sequence[str] = ()) -> None:
+        self._roots = roots
+        self._globs = globs
+        self._results: dict[Path, _Result] = {}  # from the current scan, or the last one between scans
+        self._last_results: dict[Path, _Result] = {}  # from the scan before that
+        self._unopened: dict[Path, _Unopened] = {}
+        self._unchanged_files: set[Path] = set()  # checkpoint files that no scan has seen change since `forbid_opening`
+
+    def forbid_opening(self) -> None:
+        """Open no file in the checkpoint directories of the last scan, until `allow_opening`.
+
+        The agent is about to observe whether the command reads them, and an open by a scan would pass for that.
+        A checkpoint that is one file is opened one scan after its first change.
+        """
+        for path, (mark, known) in self._results.items():
+            if known is None:
+                continue
+            if not os.path.isdir(path):
+                self._unchanged_files.add(path)
+                continue
+            with suppress(OSError):
+                self._unopened[path] = _Unopened(known, _state_time_ns(known), mark)
+
+    @property
+    def needs_two_scans(self) -> bool:
+        """Whether some checkpoint's next save counts only in the second scan that sees it."""
+        return bool(self._unopened or self._unchanged_files)
+
+    def allow_opening(self) -> None:
+        """Let scans open all checkpoints again, because the command's read has been seen."""
+        self._unopened = {}
+        self._unchanged_files = set()
+
+    def scan(self) -> Scan:
+        """Walk the run's directories, and return their checkpoints. One with a file that a kill cut off is left out.
+
+        The observer chooses the checkpoint to resume from among them, and compares successive scans to find the
+        command's new saves.
+        """
+        self._last_results = self._results
+        self._results = {}
+        scan = Scan()
+        for root in self._roots:
+            self._scan_root(root, scan)
+        unclosed = {root: UnclosedFiles.read(str(root)) for root in self._roots}
+        scan.checkpoints = [each for each in scan.checkpoints if not unclosed[each.root].tearing(each.path)]
+        return scan
+
+    def _scan_root(self, root: Path, scan: Scan) -> None:
+        """Add one tree to a scan. A subdirectory that cannot be read is skipped, as the command may be changing it."""
+        stack: list[tuple[str, Scope]] = [("", ())]
+        while stack:
+            folder, outer_scope = stack.pop()
+            with suppress(OSError, SporeError):
+                may_contain_checkpoints = self._add_if_checkpoint(root, folder, scan)
+                if may_contain_checkpoints:
+                    stack += self._list_directory(root, folder, outer_scope, scan)
+
+    def _add_if_checkpoint(self, root: Path, folder: str, scan: Scan) -> bool:
+        """Add a directory to the scan if it is a checkpoint, and return whether to look for checkpoints inside it.
+
+        The files of a checkpoint are no checkpoints themselves, unless `--checkpoints` selects them instead of it.
+        """
+        is_selected = bool(folder) and matches(self._globs, folder)
+        framework = framework_at(str(root), folder) or (_ANY_DIRECTORY if is_selected else None)
+        if framework is None:
+            return True
+        found = self._inspect_directory(Checkpoint(root, folder), framework)
+        scan.has_files |= found is None or found.size > 0
+        if found is not None:
+            scan.add_links(found.links)
+            if not found.whole:
+                scan.unfinished.append(found)
+                return False
+        if self._globs and not is_selected:
+            return True
+        if found is not None:
+            scan.checkpoints.append(found)
+        return False
+
+    def _list_directory(self, root: Path, folder: str, outer: Scope, scan: Scan) -> list[tuple[str, Scope]]:
+        """Add a directory's checkpoint files and symlinks, and return its subdirectories with their ignore rules.
+
+        Paths that no snapshot would contain are skipped, because another machine could not resume from them.
+        """
+
+        def matters(path: str, entry: os.DirEntry[str]) -> bool:
+            # One plain file proves that the directory is not empty. After that, only possible saves are needed.
+            if entry.name.endswith(NEVER_FINISHED):
+                return False
+            is_plain = not (entry.is_dir(follow_symlinks=False) or entry.is_symlink())
+            return not (is_plain and scan.has_files) or self._is_candidate_file(path)
+
+        subdirectories = []
+        for path, entry, scope in included_entries(str(root), folder, outer, matters):
+            if entry.is_dir(follow_symlinks=False):
+                subdirectories.append((path, scope))
+            elif entry.is_symlink():
+                scan.add_links([root / path])
+            elif entry.is_file(follow_symlinks=False):
+                scan.has_files = True
+                found = self._inspect_file(Checkpoint(root, path)) if self._is_candidate_file(path) else None
+                if found is not None and found.whole:
+                    scan.checkpoints.append(found)
+        return subdirectories
+
+    def _is_candidate_file(self, path: str) -> bool:
+        """Whether a file's name makes it worth inspecting: the user's globs decide, or else the usual names."""
+        if self._globs:
+            return matches(self._globs, path)
+        return may_be_save(path) and not is_setting(path)
+
+    def _reuse_last_result(self, path: Path, mark: int) -> bool:
+        """Carry over the last scan's result if a path is unchanged, and return whether that was done.
+
+        An incomplete save is inspected again, because it can become whole without a write, when its writer closes it.
+        """
+        last = self._last_results.get(path)
+        if last is None or last.mark != mark:
+            return False
+        if last.checkpoint is not None and not last.checkpoint.whole:
+            return False
+        self._results[path] = last
+        return True
+
+    def _inspect_directory(self, candidate: Checkpoint, framework: Framework) -> Checkpoint | None:
+        """Describe a checkpoint directory, whole or not. None if it has only a step's results. Raises OSError.
+
+        Only a whole one may be passed to the command. Results, such as a step's evaluation, have no state to resume
+        from.
+        """
+        path = candidate.absolute
+        if path in self._unopened:
+            return self._describe_without_opening(path)
+        if self._reuse_last_result(path, mark_of(path)):
+            return self._results[path].checkpoint
+        inspection = inspect(path, framework)
+        files = files_in(str(path))
+        found = replace(
+            candidate,
+            saved_ns=inspection.saved_ns or inspection.changed_ns,
+            size=sum(status.st_size for status in files.values()),
+            contents=contents_of(path),
+            whole=not inspection.lacks,
+            mark=inspection.mark,
+            links=tuple(Path(file) for file, status in files.items() if stat.S_ISLNK(status.st_mode)),
+        )
+        has_only_results = inspection.is_results and not matches(self._globs, candidate.path)
+        self._results[path] = _Result(inspection.mark, None if has_only_results else found)
+        return self._results[path].checkpoint
+
+    def _describe_without_opening(self, path: Path) -> Checkpoint:
+        """Describe a checkpoint directory without opening its files, which would pass for the command's read.
+
+        It counts as a new save once its state files are newer, and it has stayed unchanged from one scan to the next.
+        """
+        unopened = self._unopened[path]
+        mark = mark_of(path)
+        is_at_rest = mark == unopened.last_mark
+        unopened.last_mark = mark
+        if is_at_rest and mark != unopened.checkpoint.mark:
+            state_ns = _state_time_ns(unopened.checkpoint)
+            if state_ns > unopened.state_ns:
+                size = sum(status.st_size for status in files_in(str(path)).values())
+                unopened.checkpoint = replace(unopened.checkpoint, saved_ns=state_ns, size=size, mark=mark)
+                unopened.state_ns = state_ns
+        self._results[path] = _Result(unopened.checkpoint.mark, unopened.checkpoint)
+        return unopened.checkpoint
+
+    def _inspect_file(self, candidate: Checkpoint) -> Checkpoint | None:
+        """Describe a checkpoint file, whole or not. Returns None if it is gone, or is no save.
+
+        An unchanged file keeps its last result, because opening the restored checkpoint again would pass for the
+        command's read.
+        """
+        path = candidate.absolute
+        try:
+            status = path.lstat()
+        except OSError:
+            return None
+        mark = hash((status.st_ino, status.st_size, status.st_mtime_ns))
+        if self._reuse_last_result(path, mark):
+            return self._results[path].checkpoint
+        is_first_change = path in self._unchanged_files
+        self._unchanged_files.discard(path)
+        if is_first_change and status.st_size and path in self._last_results:
+            # A write changes the stat first, and inotify reports it last. An open in between would pass for a read.
+            self._results[path] = self._last_results[path]
+            return self._results[path].checkpoint
+        state = self._state_of_file(candidate, status.st_size)
+        found = None
+        if state is not _FileState.NO_SAVE:
+            is_whole = state is _FileState.WHOLE
+            contents = contents_of(path) if is_whole else Contents.UNKNOWN
+            found = Checkpoint(
+                candidate.root, candidate.path, status.st_mtime_ns, status.st_size, contents, is_whole, mark
+            )
+        self._results[path] = _Result(mark, found)
+        return found
+
+    def _state_of_file(self, candidate: Checkpoint, size: int) -> _FileState:
+        """Decide whether a file is a finished save. One that the user's globs select may be in any format.
+
+        An empty file is not opened. The command may be truncating the restored checkpoint, which inotify reports only
+        when the truncation has ended. An open before that would pass for the command's read.
+        """
+        if size == 0:
+            return _FileState.UNFINISHED
+        path = candidate.absolute
+        if not self._globs:
+            save = save_at(path, candidate.path)
+            if save is None:
+                return _FileState.NO_SAVE
+            return _FileState.WHOLE if save.whole else _FileState.UNFINISHED
+        if is_temp_file(path.name):
+            return _FileState.NO_SAVE
+        if is_cut_off(path) or has_writer(path):
+            return _FileState.UNFINISHED
+        return _FileState.WHOLE
+
+
+def state_files(checkpoint: Checkpoint) -> list[str]:
+    """Return the files that only a command that resumes would read, relative to the root and topmost first.
+
+    The agent can observe only a limited number of files, so the order decides which ones it observes. It keeps the
+    top-level files of a checkpoint with many nested shards. If the checkpoint has only logs and settings, all its files
+    count. Raises OSError.
+    """
+    paths = [os.path.relpath(path, checkpoint.root) for path in files_in(str(checkpoint.absolute))]
+    state = [path for path in paths if not _is_log_or_setting(path)]
+    return sorted(state or paths, key=lambda path: (path.count("/"), len(path), path))
+
+
+def _state_time_ns(checkpoint: Checkpoint) -> int:
+    """Return when a checkpoint's training state was last written. A later log or setting does not make a new save."""
+    return max((os.lstat(checkpoint.root / path).st_mtime_ns for path in state_files(checkpoint)), default=0)
+
+
+def _is_log_or_setting(path: str) -> bool:
+    """Whether a command may read a checkpoint's file without resuming from it, as it may a configuration."""
+    name = path.rpartition("/")[2]
+    return is_log(path) or name.endswith((".json", ".yaml", ".yml", ".md")) or is_setting(name)

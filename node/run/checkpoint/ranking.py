@@ -1,0 +1,139 @@
+"""Ranks the whole checkpoints in a run's directories, and chooses the one that the command resumes from."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from heapq import nlargest
+
+from node.run.checkpoint.contents import Contents
+from node.run.checkpoint.inventory import Checkpoint
+from protocol.steps import is_called_latest, newest_of, series_key
+from protocol.streams.regressions import is_input, saved_with
+
+RANKED_MAX = 16  # each place takes a pass over the candidates; the rest follow by save time
+CANDIDATES_MAX = 1_000  # for the places after the first; a directory may have a million files in a checkpoint's format
+
+_DIGITS = re.compile(r"[0-9]+")
+_EXPORTS = re.compile(r"best|export|weights|ema|final|models")  # a directory of weights that is no phase of its own
+_BEST = re.compile(r"best", re.IGNORECASE)
+
+
+def is_named_best(path: str) -> bool:
+    """Whether a checkpoint is named like `best.pt`. It has the best score, and usually not the latest progress."""
+    name = path.rpartition("/")[2]
+    return _BEST.search(name) is not None
+
+
+def ranked(checkpoints: Sequence[Checkpoint], hosts: int = 1) -> list[Checkpoint]:
+    """Order checkpoints from the most to the least suitable for resuming. Those of an earlier `--dir` come first.
+
+    The command usually resumes from the first one, and gets the whole order in its list of checkpoints.
+    """
+    order = []
+    roots = dict.fromkeys(each.root for each in checkpoints)
+    for root in roots:
+        in_root = [each for each in checkpoints if each.root == root]
+        order += _prefer_optimizer_state(_newest_first(in_root), hosts)
+    return order
+
+
+def _newest_first(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Order one directory's checkpoints by `newest_of`. That rule is slow, so later places go by save time alone.
+
+    The first place decides what the command resumes from, and the save time alone could pick a `best` checkpoint that
+    is far behind.
+    """
+    unranked = {each.path: each for each in checkpoints}
+    candidates = {path: each.saved_ns for path, each in unranked.items()}
+    order: list[Checkpoint] = []
+    while len(order) < RANKED_MAX:
+        newest = newest_of(candidates)
+        if newest is None:
+            break
+        order.append(unranked.pop(newest))
+        del candidates[newest]
+        most_recent = nlargest(CANDIDATES_MAX, candidates.items(), key=lambda item: item[1])
+        candidates = dict(most_recent)
+    return order + sorted(unranked.values(), key=lambda each: each.saved_ns, reverse=True)
+
+
+def _prefer_optimizer_state(order: list[Checkpoint], hosts: int) -> list[Checkpoint]:
+    """If the newest checkpoint has only weights, move the full checkpoints of the same training ahead of it.
+
+    A trainer cannot continue from weights alone: it fails, or it resets its optimizer.
+    """
+    newest = order[0]
+    if newest.contents is not Contents.WEIGHTS:
+        return order
+    candidates = equivalents(newest, order)
+    if hosts == 1:  # other hosts would have copies of only the newest step
+        candidates += [each for each in order if each.step is not None]  # an old file without a step may be an input
+    full = {each for each in candidates if _is_full_state_of_same_training(each, newest)}
+    preferred = [each for each in order if each in full]
+    others = [each for each in order if each not in full]
+    return preferred + others
+
+
+def _is_full_state_of_same_training(other: Checkpoint, weights: Checkpoint) -> bool:
+    """Whether the command can resume from `other` instead of from a newer checkpoint that has only `weights`.
+
+    A base model does not qualify. Nor does an earlier phase: a directory that differs only in a number, as `stage1`
+    does from `stage2`, or one that had reached a higher step under the same file name.
+    """
+    if other.contents is not Contents.FULL or is_input(other.path):
+        return False
+    weights_folder, _, weights_name = series_key(weights.path).rpartition("/")
+    other_folder, _, other_name = series_key(other.path).rpartition("/")
+    if weights_folder == other_folder:
+        return True
+    had_higher_step = weights_name == other_name and (other.step or 0) > (weights.step or 0)
+    if had_higher_step and not _EXPORTS.search(weights_folder):
+        return False
+    differ_only_in_numbers = _DIGITS.sub("", weights_folder) == _DIGITS.sub("", other_folder)
+    return not differ_only_in_numbers
+
+
+def checkpoint_to_resume(
+    order: Sequence[Checkpoint], agreed: Checkpoint | None, by_glob: bool, by_step: bool
+) -> Checkpoint | None:
+    """Return the checkpoint to pass to the command, or None if there is none. It is usually the first in `order`.
+
+    `agreed` is a multi-host save from which all hosts must resume. If the user selects checkpoints `by_glob`, the
+    selected path of that step stands for it. With `by_step` the command takes a number, so a name with a step wins.
+    """
+    numbered = [each for each in order if each.step is not None]
+    if agreed is not None:
+        same_step = [each for each in numbered if each.step == agreed.step]
+        return same_step[0] if by_glob and same_step else agreed
+    if by_step and numbered:
+        return numbered[0]
+    return order[0] if order else None
+
+
+def is_same_training(save: Checkpoint, restored: Checkpoint) -> bool:
+    """Whether a new save belongs to the training that wrote `restored`. Only such a save can show a restart from zero.
+
+    Before it resumes, a command may write a cache or its initial model, or export a model that it has finished before.
+    """
+    if save.root != restored.root:
+        return False
+    if series_key(save.path) == series_key(restored.path):
+        return True
+    is_export = restored.step is not None and save.step is None and not is_called_latest(save.path)
+    return not (is_export or is_input(save.path) or is_input(restored.path))
+
+
+def equivalents(checkpoint: Checkpoint, others: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Return a checkpoint and those that were saved with it, such as `last.ckpt`. A trainer may resume from any.
+
+    A read of any of them therefore counts as resuming, and one with optimizer state can replace one that has only
+    weights.
+    """
+    by_path = {each.path: each for each in (*others, checkpoint) if each.root == checkpoint.root}
+    saved_ns = {path: each.saved_ns for path, each in by_path.items()}
+    found = [checkpoint]
+    for path in saved_with(checkpoint.path, saved_ns):
+        if path != checkpoint.path and not is_named_best(path):
+            found.append(by_path[path])
+    return found

@@ -1,0 +1,216 @@
+"""Chooses the command's checkpoint, and follows its saves while it runs."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.run.checkpoint import auto_resume, ranking, resume_arguments
+from node.run.checkpoint.environment import CommandFiles
+from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan
+from node.run.command.coverage import Coverage
+from node.run.command.supervisor import StopRequest
+from node.run.command.verification import Verification
+from node.run.events import Events
+from node.run.options import Options
+from protocol.errors import Code
+
+SCAN_SECONDS = 0.25  # between scans, at least
+FAILURE_SECONDS = 30.0  # after a scan that failed
+IDLE_FACTOR = 50  # scans take at most 2% of one core
+BLOCKED_FACTOR = 10  # and at most 10% of the time, which on a network file system is mostly spent waiting
+BLOCKED_SECONDS_MAX = 30.0  # that count; the process may have been suspended
+
+
+class Observer:
+    """Call `choose`, `expect_read`, `start` and `finish` in this order. It scans in a thread between the last two."""
+
+    def __init__(self, options: Options, is_first_host: bool, say: Callable[[str], None], events: Events) -> None:
+        self._options = options
+        self._say = say
+        self._events = events
+        self._is_first_host = is_first_host
+        self._earlier_marks: set[int] = set()  # of the checkpoints from before the command
+        self._inventory = Inventory(options.folders, options.resume.globs)
+        self._order: list[Checkpoint] = []
+        self._verification: Verification | None = None
+        self._has_warned_of_failure = False
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._scan_until_ended, name="observer", daemon=True)
+        self.coverage = Coverage(options.folders, is_first_host, say, events)
+        self.files = CommandFiles()
+        self.restored: Checkpoint | None = None
+
+    @property
+    def stop(self) -> StopRequest | None:
+        """The request to stop a command that had to resume, and did not."""
+        return self._verification.stop if self._verification else None
+
+    def choose(self, agreed: str | None) -> None:
+        """Scan the restored directories, and set `restored` to the checkpoint that the command resumes from, if any.
+
+        `agreed` is the save that all hosts must resume from. Raises CommandError if the command needs a step number
+        that the checkpoint's name lacks, because it would otherwise start over.
+        """
+        options = self._options
+        scan = self._inventory.scan()
+        self._order = ranking.ranked(scan.checkpoints, options.launch.hosts)
+        # Later scans must not report these unchanged checkpoints as saves of the command.
+        self._earlier_marks = {each.mark for each in (*scan.checkpoints, *scan.unfinished)}
+        agreed_checkpoint = None if agreed is None else Checkpoint(options.folder, agreed)
+        self.restored = self._checkpoint_to_resume(agreed_checkpoint)
+        self.coverage.has_had_files = self.restored is not None
+        if self.restored is None and options.resume.globs:
+            self._warn_of_unmatched_checkpoint()
+        if self.restored is not None and self.restored.step is None and self._needs_step:
+            message = f"--resume-args has {{step}}, but the name of {self.restored.label} has no step"
+            raise CommandError(f"{message}; use {{path}} or --checkpoints", EXIT_USAGE, code=Code.INVALID_REQUEST)
+
+    def _warn_of_unmatched_checkpoint(self) -> None:
+        """Warn if spore recognizes a checkpoint although `--checkpoints` selects none, as the glob may be wrong."""
+        recognized = Inventory(self._options.folders).scan().checkpoints
+        if order := ranking.ranked(recognized):
+            self._say(f"warning: --checkpoints matches nothing, although there is {order[0].label}")
+
+    @property
+    def _needs_step(self) -> bool:
+        """Whether `--resume-args` has `{step}`, so that only a checkpoint with a number in its name can be passed."""
+        return resume_arguments.needs_step(self._options.resume.arguments)
+
+    def _checkpoint_to_resume(self, agreed: Checkpoint | None = None) -> Checkpoint | None:
+        """Return the checkpoint that a command would get if it started now, according to the last scan."""
+        by_glob = bool(self._options.resume.globs)
+        return ranking.checkpoint_to_resume(self._order, agreed, by_glob, self._needs_step)
+
+    def arguments(self, checkpoint: Checkpoint | None) -> list[str]:
+        """Return the arguments that make the command resume from a checkpoint."""
+        if checkpoint is None or (checkpoint.step is None and self._needs_step):
+            return []
+        return resume_arguments.filled(self._options.resume.arguments, str(checkpoint.absolute), checkpoint.step)
+
+    def expect_read(self, ask: Callable[..., Any]) -> None:
+        """Have the agent observe whether the command reads the restored checkpoint, whose directory it must watch.
+
+        From now on the scans open no file of it, because that would pass for the command's read.
+        """
+        restored = self.restored
+        if restored is None:
+            return
+        self._verification = Verification(
+            self._options.name,
+            restored,
+            self._options.resume,
+            judges=self._is_first_host,
+            ask=partial(ask, name=str(restored.root)),
+            is_resuming=partial(auto_resume.is_resuming, self.files.folder),
+            say=self._say,
+            events=self._events,
+        )
+        self._inventory.forbid_opening()
+        self._verification.begin(ranking.equivalents(restored, self._order))
+
+    def start(self) -> None:
+        """Write the list of checkpoints for the command, and begin to scan for its saves in a thread."""
+        self._publish(self.restored)
+        self._thread.start()
+
+    def finish(self) -> None:
+        """End the thread, and report the command's last saves."""
+        self._ended.set()
+        self._thread.join()
+        if self._inventory.needs_two_scans:
+            self._try_scan()
+        self._try_scan(is_last=True)
+
+    def close(self) -> None:
+        """Let the thread end, and delete the temporary files that were made for the command."""
+        self._ended.set()
+        self.files.close()
+
+    def _scan_until_ended(self) -> None:
+        """Scan whenever a scan is due, and at once for a restarted worker that waits for the newest checkpoint.
+
+        The scans find the command's saves, which keep its list of checkpoints current and show whether it has resumed.
+        """
+        due_at = 0.0
+        while not self._ended.wait(SCAN_SECONDS):
+            waiting_workers = self.files.requests()
+            now = time.monotonic()
+            if waiting_workers or now >= due_at:
+                due_at = now + self._try_scan()
+            _release_workers(waiting_workers)
+
+    def _try_scan(self, is_last: bool = False) -> float:
+        """Scan, and return the seconds until the next scan. An error must not change the result of the run.
+
+        The scans only report on the command. The agent stores its files without them.
+        """
+        try:
+            return self._scan(is_last)
+        except Exception as error:  # the command's files may contain anything
+            if not self._has_warned_of_failure:
+                self._say(f"warning: cannot follow the command's saves: {error!r}; the agent still stores them")
+            self._has_warned_of_failure = True
+            return FAILURE_SECONDS
+
+    def _scan(self, is_last: bool) -> float:
+        """Find the command's new saves, report them, and update its list of checkpoints.
+
+        Returns the seconds until the next scan. They grow with this scan's cost, so that the trainer is not slowed.
+        """
+        began = time.monotonic()
+        cpu_began = time.thread_time()
+        scan = self._inventory.scan()
+        self.coverage.check(scan, is_last)
+        known = set(self._order)
+        saves = [each for each in scan.checkpoints if each not in known and each.mark not in self._earlier_marks]
+        saves.sort(key=lambda each: (each.saved_ns, each.path))
+        if set(scan.checkpoints) != known and not is_last:  # after the last scan, no command reads the list
+            self._order = ranking.ranked(scan.checkpoints, self._options.launch.hosts)
+            self._publish(self._checkpoint_to_resume())
+        # The cost excludes the verification, which may wait for the agent without slowing the trainer.
+        blocked_seconds = min(BLOCKED_SECONDS_MAX, time.monotonic() - began)
+        cpu_seconds = time.thread_time() - cpu_began
+        self._verify(scan, saves)
+        for save in saves:
+            self._events.write_about("saved", save, bytes=save.size, saved_at=save.saved_ns / 1e9)
+        return max(IDLE_FACTOR * cpu_seconds, BLOCKED_FACTOR * blocked_seconds)
+
+    def _verify(self, scan: Scan, saves: list[Checkpoint]) -> None:
+        """Check whether the command has read the restored checkpoint, or has saved the same training without that.
+
+        A save without a read means that the command has started over, so the user gets a warning, or `--require-resume`
+        stops it. A host's share of a multi-host save is never whole on its own disk, but it counts as a save here.
+        """
+        if self._verification is None or self.restored is None:
+            return
+        new_shares = []
+        if self._options.launch.hosts > 1:
+            new_shares = [each for each in scan.unfinished if each.size and each.mark not in self._earlier_marks]
+            self._earlier_marks.update(each.mark for each in new_shares)
+        same_training = [each for each in (*saves, *new_shares) if ranking.is_same_training(each, self.restored)]
+        self._verification.check(same_training)
+        if self._verification.was_read:
+            # The read has been seen, so a scan that opens the checkpoint can no longer be mistaken for it.
+            self._inventory.allow_opening()
+
+    def _publish(self, chosen: Checkpoint | None) -> None:
+        """Write the list of checkpoints that the command can read, with the one to resume from at its top."""
+        order = self._order
+        if chosen is not None:
+            others = [each for each in order if each.absolute != chosen.absolute]
+            order = [chosen, *others]
+        self.files.publish(order, self.arguments(chosen))
+
+
+def _release_workers(requests: Sequence[Path]) -> None:
+    """Let restarted workers start, by deleting the files with which they asked for a fresh list of checkpoints."""
+    for request in requests:
+        with suppress(OSError):
+            request.unlink()

@@ -1,0 +1,107 @@
+"""Waits until the last writes of a command that has ended are durable."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from node.run.command.supervisor import Ending
+from node.run.writer.lease import Lease
+from node.watch.unclosed import UnclosedFiles
+from node.workflows.errors import row_code
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.verdict import decide, evidence_of_run
+
+STEP_SECONDS = 10.0  # between checks of the progress and the deadline
+SECONDS_MIN = 1.0  # even after the deadline, in case the machine is still there
+PROGRESS_BYTES = 64 << 10  # per step; less is only gossip
+
+
+@dataclass(frozen=True, slots=True)
+class Flush:
+    """The last flush of an attempt. Methods raise CommandError and TimeoutError if the agent does not answer."""
+
+    ending: Ending
+    lease: Lease
+    patience_seconds: float
+    has_other_hosts: bool
+    ask: Callable[..., Any]
+    say: Callable[[str], None]
+
+    def run(self, watches: Mapping[Path, str]) -> Reason:
+        """Flush every directory, also after one has failed. Returns why the first is not safe, or NO_REASON."""
+        reasons = [self._flush_directory(folder, name) for folder, name in watches.items()]
+        return next(filter(None, reasons), NO_REASON)
+
+    def _flush_directory(self, folder: Path, name: str) -> Reason:
+        """Request snapshots until one makes the directory safe. Returns NO_REASON then, and otherwise why it is not.
+
+        The machine may be destroyed as soon as `spore run` exits, so the last writes need their copies before then. It
+        gives up at the end of a preemption notice, after `patience_seconds` without upload progress, and at once if
+        another writer has taken over the run.
+        """
+        give_up_at = time.monotonic() + self.patience_seconds
+        sent_bytes = 0
+        has_announced_wait = False
+        while True:
+            began = time.monotonic()
+            seconds_left = min(give_up_at - began, self._notice_seconds_left())
+            snapshot = self._request_snapshot(name, seconds_left)
+            why = _why_unsafe(snapshot, self.ending, UnclosedFiles.read(str(folder)))
+            if not why:
+                for torn in snapshot["pending"]:
+                    self.say(f"{torn['path']} was not completed, and is left out")
+                return why
+            if why.code is Code.CONFLICT:
+                return why
+            if not has_announced_wait:
+                self.say(f"waiting until {name} is safe: {why}")
+            has_announced_wait = True
+            time.sleep(max(0.0, began + SECONDS_MIN - time.monotonic()))
+
+            sent_before = sent_bytes
+            sent_bytes = self.ask("status")["sent_bytes"]
+            is_uploading = sent_bytes - sent_before > PROGRESS_BYTES
+            # No process is left to complete a checkpoint, whereas another host may still be storing its share.
+            is_hopeless = why.code is Code.CHECKPOINT_INCOMPLETE and snapshot["durable"] and not self.has_other_hosts
+            only_incomplete = all(row_code(row, Code.IN_PROGRESS) is why.code for row in snapshot["pending"])
+            is_others_upload = is_hopeless and only_incomplete  # the agent counts the bytes of all its runs
+            if is_uploading and not is_others_upload and self.lease.notice is None:
+                give_up_at = time.monotonic() + self.patience_seconds
+            elif time.monotonic() - began >= seconds_left:
+                return why
+            elif is_hopeless:
+                give_up_at = min(give_up_at, time.monotonic() + STEP_SECONDS)
+
+    def _notice_seconds_left(self) -> float:
+        """Return the time until this machine is preempted, which is infinite without a notice."""
+        notice = self.lease.notice
+        return math.inf if notice is None else notice.deadline - time.time()
+
+    def _request_snapshot(self, name: str, seconds_left: float) -> dict[str, Any]:
+        """Have the agent take the final snapshot, and wait for its copies for one step of the flush."""
+        seconds = max(SECONDS_MIN, min(STEP_SECONDS, seconds_left))
+        succeeded = self.ending.succeeded
+        return dict(self.ask("snapshot", name=name, timeout_seconds=seconds, ended=True, succeeded=succeeded))
+
+
+def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFiles) -> Reason:
+    """Return why the final snapshot does not make the run safe, or NO_REASON if it does.
+
+    The snapshot must be durable and lack nothing. An incomplete checkpoint is excused only if the command failed or
+    its writer was killed, because nothing will complete it.
+    """
+    pending = {}
+    for row in snapshot["pending"]:
+        pending[row["path"]] = Reason(row_code(row, Code.IN_PROGRESS), row["why"])
+    why_not_durable = NO_REASON
+    if not snapshot["durable"]:
+        text = snapshot["why"] or "its last snapshot has too few copies"
+        why_not_durable = Reason(row_code(snapshot, Code.UNDER_REPLICATED), text)
+    torn = [path for path in pending if ending.code or unclosed.within(path)]
+    verdict = decide(evidence_of_run(pending, why_not_durable, torn))
+    return verdict.why

@@ -1,0 +1,63 @@
+"""Decides the state in which an attempt leaves its run, and words the last message, which may say "safe"."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from node.ipc import runs
+from node.ipc.errors import EXIT_NOT_ACHIEVED
+from node.run import EXIT_PREEMPTED, EXIT_UNSAFE
+from node.run.command.coverage import Coverage
+from node.run.command.supervisor import Ending
+from node.run.options import Options
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The state and the exit code that the run's lease records at the end of an attempt."""
+
+    state: str
+    exit_code: int
+
+
+ABORTED = Outcome(runs.STOPPED, EXIT_NOT_ACHIEVED)  # an error or a signal came before the flush
+PREEMPTED = Outcome(runs.PREEMPTED, EXIT_PREEMPTED)
+UNSAFE = Outcome(runs.UNSAFE, EXIT_UNSAFE)
+DID_NOT_RESUME = Outcome(runs.FAILED, EXIT_NOT_ACHIEVED)  # `--require-resume` has stopped the command
+
+
+def outcome_after_flush(ending: Ending) -> Outcome:
+    """Return the outcome of an attempt whose files are stored.
+
+    Trainers may exit with 0 when they are asked to stop, so the run is finished only if nobody asked.
+    """
+    if ending.preempted:
+        return PREEMPTED
+    if ending.interrupted:
+        return Outcome(runs.STOPPED, ending.code or 128 + signal.SIGINT)
+    if ending.code:
+        return Outcome(runs.FAILED, ending.code)
+    return Outcome(runs.FINISHED, 0)
+
+
+def closing_message(options: Options, state: str, coverage: Coverage, deleted: Sequence[Path], has_watch: bool) -> str:
+    """Word the last line after a successful flush. It says "safe" only if the flush covered the command's files.
+
+    A user who reads "safe" may give up the machine, but a flush also succeeds if the command saved somewhere else.
+    `deleted` has the directories that the command removed. A host without a watch has flushed nothing itself.
+    """
+    was_stopped = state in (runs.PREEMPTED, runs.STOPPED)
+    result = f"{options.name} was {state}" if was_stopped else f"{options.name} {state}"
+    advice = "" if state == runs.FINISHED else "; the same line continues it on any machine"
+    if deleted and coverage.has_had_files:
+        return f"{result}, and its command has deleted {' and '.join(map(str, deleted))}{advice}"
+    if options.unprotected:
+        return f"{result}, but {options.unprotected[0]} is not protected{advice}"
+    if coverage.gap:
+        return f"{result}, but {coverage.gap}"  # another machine would have nothing to continue from
+    if has_watch:
+        return f"{result}, and its files are safe{advice}"
+    return f"{result}{advice}"

@@ -1,0 +1,168 @@
+"""Lists and restores the multi-host saves of a run for `spore restore`. No snapshot of the run has their files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from node.ipc.errors import CommandError
+from node.restore.publication import Aside
+from node.restore.selection import Selection
+from node.restore.workflow import Restored, restore
+from node.run.hosts.save_steps import newest_step
+from node.run.hosts.saves import Recipient, Saves
+from node.workflows.errors import usage_errors
+from protocol.errors import Code
+from protocol.steps import step_of
+from protocol.streams.summary import short_name
+from storage.portable.shares import Row
+from storage.snapshots.entries import ASIDE
+
+NAMED_MAX = 5  # paths in one message
+# The fields that mean the same in the row of a save and in that of a snapshot.
+_COMMON_FIELDS = (
+    *("snapshot", "time", "files", "copies", "durable", "available"),
+    *("hosts", "rule", "kept", "kept_until", "hold"),
+)
+
+
+class RunSaves:
+    """The saves of one run, which may have none. Methods raise CommandError."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        self._directory = directory
+        self._name = short_name(name)
+        is_run = "/" not in self._name  # and not one host or one further directory of a run
+        self._rows = Saves(directory, self._name, Path()).rows() if is_run else []
+
+    def listed(self) -> list[Row]:
+        """Return the whole saves with the fields of a snapshot's row. An older agent states no id, and lists none."""
+        return [_as_snapshot(row) for row in self._rows if row["whole"] and "snapshot" in row]
+
+    def with_id(self, save_id: str) -> list[Row]:
+        """Return the save with this id and the others of its step, or [] if no save has the id.
+
+        Raises CommandError if that step cannot be restored, because the user does not want another one instead.
+        """
+        meant = next((row for row in self._rows if row.get("snapshot") == save_id), None)
+        if meant is None:
+            return []
+        preferred = meant | {"rolled_back": True}  # so that it wins even if it is a best one, or its step is torn
+        others = [row for row in self._rows if row is not meant]
+        saves = newest_step([preferred, *others])
+        if not saves or saves[0]["id"] != meant["id"]:
+            message = f"no reachable node has all parts of {meant['name']}; start the nodes that hold it"
+            raise CommandError(message, code=Code.UNAVAILABLE)
+        return saves
+
+    def current(self) -> list[Row]:
+        """Return the saves from which the next attempt would resume, or [] if a snapshot has a newer checkpoint."""
+        saves = newest_step([row for row in self._rows if not row.get("abandoned")])
+        if saves and saves[0].get("replaced"):
+            return []
+        return saves
+
+    def restore(
+        self,
+        folder: Path,
+        at: float | None,
+        node: str,
+        snapshot: str,
+        keep_extra: bool,
+        warn: Callable[[str], None],
+        only: Selection | None = None,
+    ) -> Restored:
+        """Restore a snapshot. The current one comes with the current save, or with the save whose id is `snapshot`.
+
+        No snapshot has the files of a multi-host save, so `spore restore` would otherwise deliver the run without its
+        checkpoint.
+        """
+        is_current = at is None and not (node or snapshot)
+        step = self.current() if is_current else self.with_id(snapshot)
+        options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn}
+        if not step:  # a save always comes with the current snapshot
+            options |= {"at": at, "node": node, "snapshot": snapshot}
+        if only is not None:
+            others = [] if snapshot else self._selectable_saves(at, node)
+            return self._restore_selection(folder, step, others, only, options)
+        if not step:
+            if self._rows and not (is_current and self._rows[0].get("replaced")):
+                listing = f"`spore restore {self._name} --list`"
+                warn(f"none of the checkpoints that several hosts wrote is restored; see {listing}")
+            return restore(self._directory, self._name, folder, **options)
+        newest = next(row for row in self._rows if row["whole"])
+        if is_current and not newest["available"]:
+            warn(f"{newest['path']} is skipped, because some of it is on no reachable node")
+        return self._restore_with_step(folder, step, options)
+
+    def _restore_with_step(self, folder: Path, step: list[Row], options: dict[str, Any]) -> Restored:
+        """Restore the current snapshot, and then all ranks' files of one step's saves. The result counts both.
+
+        The snapshot has the run's other files, such as its logs. Its restore leaves the saves' paths alone, so that
+        local files that equal the saves' need no download.
+        """
+        restored = restore(self._directory, self._name, folder, leave=[save["path"] for save in step], **options)
+        saves = Saves(self._directory, self._name, folder.resolve())
+        aside = Aside(str(folder.resolve()))
+        with usage_errors(writing=folder):
+            saves.restore_step(step, Recipient(may_take_host_files=True), aside)
+        restored.checkpoint = step[0]["path"]
+        restored.step = step_of(restored.checkpoint)
+        restored.files += sum(save["files"] for save in step)
+        restored.bytes += sum(save["size"] for save in step)
+        _warn_of_set_aside(folder, aside, options["warn"])
+        return restored
+
+    def _selectable_saves(self, at: float | None, node: str) -> list[Row]:
+        """Return the whole saves that `--only` may name, newest first, within the limits of `--at` and `--from`.
+
+        The list lets `spore restore --only` fetch an older checkpoint, whose files are in no snapshot. Without `--at`,
+        saves that a rollback has abandoned or that a snapshot has replaced are left out.
+        """
+        whole = [row for row in self._rows if row["whole"]]
+        from_node = [row for row in whole if not node or node in row["nodes"]]
+        if at is not None:
+            return [row for row in from_node if row["time"] <= at]
+        return [row for row in from_node if not (row.get("replaced") or row.get("abandoned"))]
+
+    def _restore_selection(
+        self, folder: Path, step: list[Row], others: list[Row], only: Selection, options: dict[str, Any]
+    ) -> Restored:
+        """Restore what `only` selects: of a snapshot, of the saves in `step`, and of `others` that it names.
+
+        The user's paths may be in the snapshot or in a multi-host save, which is stored apart from it, so both are
+        searched.
+        """
+        saves = Saves(self._directory, self._name, folder.resolve())
+        named = [row for row in others if row["available"] and only.has(row["path"])]
+        by_path: dict[str, Row] = {}
+        for save in (*step, *named):
+            by_path.setdefault(save["path"], save)
+        selected = {path: saves.selected_files(save, only) for path, save in by_path.items()}
+        restored = restore(self._directory, self._name, folder, leave=list(by_path), only=only, **options)
+        aside = Aside(str(folder.resolve()))
+        for path, files in selected.items():
+            if not files:
+                continue
+            with usage_errors(writing=folder):
+                saves.restore_files(by_path[path], files, aside)
+            restored.files += len(files)
+            restored.bytes += sum(file["size"] for file in files)
+        _warn_of_set_aside(folder, aside, options["warn"])
+        return restored
+
+
+def _warn_of_set_aside(folder: Path, aside: Aside, warn: Callable[[str], None]) -> None:
+    """Name the first few local paths that were moved out of a save's way, if any were."""
+    if aside.paths:
+        warn(f"moved to {folder / ASIDE}: {', '.join(aside.paths[:NAMED_MAX])}")
+
+
+def _as_snapshot(save: Row) -> Row:
+    """Describe a save with the fields of a snapshot, so that `spore restore --list` shows both in one table."""
+    common = {field: save[field] for field in _COMMON_FIELDS}
+    path = save["path"]
+    derived = {"node": save["nodes"][0], "bytes": save["size"], "checkpoint": path, "step": step_of(path)}
+    not_applicable = {"path": "", "line": "", "command": "", "save": 0, "partial": False, "keep_last": 0}
+    return common | derived | not_applicable

@@ -1,0 +1,269 @@
+"""The process that brings one input's version into its directory. `inputs` starts it, and reads its result as JSON.
+
+Local files that the version lacks stay, unless an earlier version brought them. Those and all files that differ from
+the version are moved to `.spore-aside`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import filecmp
+import json
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+
+from node.ipc.errors import CommandError
+from node.restore import restore
+from node.restore.artifacts import save_snapshot
+from node.restore.publication import Aside, private_folder, writable
+from node.restore.selection import Selection
+from node.run.restoring.input_files import InputFiles
+from node.workflows.get.download import fetch
+from protocol.errors import Code, code_of
+from storage.snapshots.entries import ASIDE, RESTORING
+from storage.snapshots.listing import Listing, joined
+
+RETRY_SECONDS = 0.5
+UNREACHABLE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN)
+
+
+@dataclass(slots=True)
+class _Request:
+    """The input to restore. `spared` has the absolute paths that belong to the run, to other inputs or to the agent."""
+
+    name: str
+    type: str
+    version: str
+    digest: str
+    data: str
+    folder: str
+    spared: list[str]
+    state: str
+    lock: int
+    wait_seconds: float
+    notes: list[str] = field(default_factory=list)
+
+    def is_spared(self, path: str, is_folder: bool) -> bool:
+        """Whether the input's entry would replace a spared path, or a directory or symlink that leads to one.
+
+        Such an entry is skipped, so that an input never displaces the run's checkpoints, another input or the agent's
+        data.
+        """
+        local = os.path.join(self.folder, path)
+        if local in self.spared or (not is_folder and self._leads_to_spared(local)):
+            return True
+        if not os.path.islink(local):
+            return False
+        target = os.path.realpath(local)
+        return target in self.spared or (is_folder and self._leads_to_spared(target))
+
+    def _leads_to_spared(self, folder: str) -> bool:
+        """Whether a spared path is below this one, so that replacing it would displace that path too."""
+        return any(each.startswith(f"{folder}/") for each in self.spared)
+
+
+def main() -> None:
+    """Restore the input that the argument describes, and print the notes or the error as JSON.
+
+    This is a process of its own so that a preemption can end the download at once. `Inputs` reads the JSON, and starts
+    the command only if there is no error.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    request = _Request(**json.loads(sys.argv[1]))
+    try:
+        _provide_input(request)
+    except CommandError as error:
+        print(json.dumps({"error": str(error), "code": error.code}))
+    except OSError as error:
+        print(json.dumps({"error": f"{error.filename or request.folder}: {error.strerror}", "code": code_of(error)}))
+    else:
+        print(json.dumps({"notes": request.notes}))
+
+
+def _provide_input(request: _Request) -> None:
+    """Put the version in place unless it is there, and leave the lock shared for as long as the parent process runs.
+
+    While another run holds the lock, its command may be reading the files, so nothing is changed. That raises
+    CommandError if the directory has another version.
+    """
+    version = f"{request.version} {request.name}"
+    try:
+        fcntl.flock(request.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        pass
+    else:
+        files = InputFiles(Path(request.state), request.folder)
+        if not files.are_intact(version):
+            _update_to_version(request, files, version)
+    fcntl.flock(request.lock, fcntl.LOCK_SH)
+    if InputFiles(Path(request.state), request.folder).version != version:
+        message = f"another run uses {request.folder} for another version; wait for it, or name another directory"
+        raise CommandError(message, code=Code.CONFLICT)
+
+
+def _update_to_version(request: _Request, files: InputFiles, version: str) -> None:
+    """Download a version, move aside the files that only earlier versions had, and record the result.
+
+    The command would otherwise read a mix of two versions. The record lets the next attempt skip the download.
+    """
+    aside = Aside(request.folder)
+    paths = _download_with_retries(request, files, aside)
+    outdated = [path for path in files.left_over(paths) if not request.is_spared(path, is_folder=False)]
+    aside.move(outdated)
+    if aside.paths:
+        request.notes.append(f"moved local files that are not of this version to {aside.directory}")
+    files.finish(version, paths)
+
+
+def _download_with_retries(request: _Request, files: InputFiles, aside: Aside) -> list[str]:
+    """Download the input, and return the paths of its files.
+
+    The command cannot start without its input, so a temporary failure should not end the attempt. Unreachable holders
+    are retried until the timeout. Another host's restore to a shared disk is awaited without one.
+    """
+    until = time.monotonic() + request.wait_seconds
+    is_watch = request.type == "watch"
+    while True:
+        try:
+            return _restore_watch(request, files) if is_watch else _fetch_artifact(request, files, aside)
+        except CommandError as error:
+            is_other_host_restoring = is_watch and error.code is Code.CONFLICT
+            may_become_reachable = error.code in UNREACHABLE and time.monotonic() <= until
+            if not (is_other_host_restoring or may_become_reachable):
+                raise
+        time.sleep(RETRY_SECONDS)
+
+
+class _Unspared(Selection):
+    """Selects all of a snapshot but the spared paths, and notes its files."""
+
+    def __init__(self, request: _Request, files: InputFiles) -> None:
+        super().__init__(())
+        self._request = request
+        self._files = files
+        self.paths: list[str] = []
+
+    def narrow(self, listing: Listing, name: str) -> set[str]:
+        """Remove the spared paths from a listing, and record the remaining files before the restore creates them.
+
+        The restore then leaves the run's own files alone. If it is interrupted, a later version still knows which files
+        this one may have left.
+        """
+        for entry in list(listing.below()):
+            if listing.get(entry.path) and self._request.is_spared(entry.path, entry.type == "d"):
+                listing.remove(entry.path)
+        self.paths = [entry.path for entry in listing.below() if entry.type != "d"]
+        self._files.begin(self.paths)
+        return set()
+
+
+def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
+    """Restore an input that is a snapshot, and return the paths of its files. Local files that it lacks stay.
+
+    Its directory may also hold the run's own files or another input, and those paths are spared. The caller records the
+    returned paths, so that a later version can move away the files that it no longer has.
+    """
+    only = _Unspared(request, files)
+    data = Path(request.data)
+    folder = Path(request.folder)
+    done = restore(
+        data, request.name, folder, snapshot=request.version, keep_extra=True, only=only, warn=request.notes.append
+    )
+    if done.set_aside:
+        request.notes.append(f"moved local files that differ from this version to {done.aside}")
+    return only.paths
+
+
+def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside) -> list[str]:
+    """Download an input that is a file or a directory artifact, move it into place, and return its files' paths.
+
+    The download's directory has a fixed name, so that a later attempt on this node finds it again.
+    """
+    unique = sha256(os.fsencode(f"{socket.gethostname()} {request.state}")).hexdigest()[:8]
+    work = private_folder(request.folder, f"{RESTORING}-{unique}")
+    base_name = request.name.rpartition("/")[2]
+    download = f"{work}/{base_name}"
+    _delete_download(download)
+    fetch({"name": request.name, "version": request.digest}, download, Path(request.data), save_snapshot)
+    if request.type == "file":
+        staged = work
+        paths = [base_name]
+    else:
+        staged = download
+        paths = list(_unspared_files(request, staged, ""))
+    # Record the paths first, so that a later version removes these files even if the move is interrupted.
+    files.begin(paths)
+    _move_into_place(request, staged, "", aside)
+    _delete_download(work)
+    return paths
+
+
+def _unspared_files(request: _Request, staged: str, folder: str) -> Iterator[str]:
+    """Yield the downloaded files below `folder` that will be moved into place, which excludes the spared paths.
+
+    They are recorded as the input's files, so that a later version moves away only what this input has brought.
+    """
+    for name in os.listdir(f"{staged}/{folder}"):
+        path = joined(folder, name)
+        is_folder = _is_folder(f"{staged}/{path}")
+        if request.is_spared(path, is_folder):
+            continue
+        if is_folder:
+            yield from _unspared_files(request, staged, path)
+        else:
+            yield path
+
+
+def _move_into_place(request: _Request, staged: str, folder: str, aside: Aside) -> None:
+    """Merge a downloaded directory into the input's. Equal local files stay, and differing ones are moved aside.
+
+    The directory is not replaced as a whole, because it may also hold the user's files, the run's directory or another
+    input.
+    """
+    with writable(f"{staged}/{folder}"), writable(f"{request.folder}/{folder}"):
+        for name in os.listdir(f"{staged}/{folder}"):
+            path = joined(folder, name)
+            source = f"{staged}/{path}"
+            target = f"{request.folder}/{path}"
+            if name in (ASIDE, RESTORING) or request.is_spared(path, _is_folder(source)):
+                continue
+            if _is_folder(source) and _is_folder(target):
+                _move_into_place(request, staged, path, aside)
+            elif not _are_equal_files(source, target):
+                aside.move([path])
+                with writable(source, target):
+                    os.rename(source, target)
+
+
+def _is_folder(path: str) -> bool:
+    """Whether a path is a real directory, and not a symlink to one."""
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _are_equal_files(source: str, target: str) -> bool:
+    """Whether two paths are regular files with the same mode and content, so that one need not replace the other."""
+    if not all(os.path.isfile(path) and not os.path.islink(path) for path in (source, target)):
+        return False
+    return os.stat(source).st_mode == os.stat(target).st_mode and filecmp.cmp(source, target, shallow=False)
+
+
+def _delete_download(path: str) -> None:
+    """Delete a file or a tree in the download's directory, even if it is read-only. No symlink is followed.
+
+    A downloaded directory keeps its stored mode, which may forbid deleting its files. A stored symlink may lead to the
+    user's own data.
+    """
+    if _is_folder(path):
+        os.chmod(path, 0o700)
+        for name in os.listdir(path):
+            _delete_download(f"{path}/{name}")
+        os.rmdir(path)
+    elif os.path.lexists(path):
+        os.unlink(path)

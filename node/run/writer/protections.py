@@ -1,0 +1,86 @@
+"""Tells the user whose run a name is, and which snapshots spore protects from this attempt."""
+
+from __future__ import annotations
+
+import shlex
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from node.render.text import moment
+from node.run.agent.alerting import AlertPrinter
+from protocol.streams.regressions import belongs_to_another
+
+
+def describe_other_writer(snapshot: Mapping[str, Any], folder: Path, command: str) -> str:
+    """Describe who wrote a run's current snapshot, or return "" if that was this directory and command.
+
+    The attempt warns with this text, because two runs that were given one name would resume from each other's
+    checkpoints.
+    """
+    stored_command = snapshot.get("command", "")  # an older agent does not state it
+    if not belongs_to_another(snapshot["path"], stored_command, str(folder), command):
+        return ""
+    place = f"{snapshot['path']} on {snapshot['node']}"
+    if stored_command in ("", command):
+        return place
+    first_words = stored_command.partition(" ")[2]  # they follow its hash
+    if first_words:
+        return f"{place}, with another command line ({first_words} …)"
+    return f"{place}, with another command line"
+
+
+class ProtectionPrinter:
+    """Prints each new protection of a run once, with the command that goes back to its snapshot.
+
+    `options` are those that `spore restore` needs to reach the run. Any thread may call `print_new`.
+    """
+
+    def __init__(self, run: str, folder: Path, options: Sequence[str], say: Callable[[str], None]) -> None:
+        self._run = run
+        self._folder = folder
+        self._options = options
+        self._say = say
+        self._known_snapshots: set[str] | None = None  # those that were protected before, or have been printed
+        self._alert = ""
+        self._alerts = AlertPrinter(run, say)
+        self._lock = threading.Lock()
+
+    def print_new(self, response: Mapping[str, Any]) -> None:
+        """Print the protections and alerts in a response about the run's lease that have not been printed yet.
+
+        A protection keeps, for a limited time, a snapshot that this attempt's writes might displace, so the user must
+        learn of it while a rollback is possible.
+        """
+        alert = response.get("alert", "")
+        with self._lock:
+            for protection in self._take_new(response.get("protections", ())):
+                self._print_protection(protection)
+            if alert and alert != self._alert:
+                self._say(f"warning: {alert}")
+            self._alert = alert
+            self._alerts.print_new(response)
+
+    def _take_new(self, protections: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Return the unseen protections, one per checkpoint and cause. Those in the first response are from before.
+
+        Only what this attempt has caused deserves a warning, and several snapshots may have the same checkpoint.
+        """
+        snapshots = {row["snapshot"] for row in protections}
+        if self._known_snapshots is None:
+            self._known_snapshots = snapshots
+            return []
+        new = {}
+        for row in protections:
+            if row["snapshot"] not in self._known_snapshots:
+                new[row["checkpoint"], row["cause"]] = row
+        self._known_snapshots |= snapshots
+        return list(new.values())
+
+    def _print_protection(self, row: Mapping[str, Any]) -> None:
+        """Say why a snapshot is protected from this attempt, and print the command that rolls the run back to it."""
+        what = f"the snapshot with {row['checkpoint']}" if row["checkpoint"] else "the previous snapshot"
+        words = ["spore", "restore", self._run, str(self._folder), "--rollback", row["snapshot"], *self._options]
+        self._say(f"warning: {row['why']}, so {what} is protected until {moment(row['until'])}")
+        self._say(f"to go back to it, stop this run and use: {shlex.join(words)}")
