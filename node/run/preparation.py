@@ -24,6 +24,7 @@ from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer.directories import possible_watch_names
 from node.run.writer.lease import Lease
 from node.run.writer.prefetch import prefetching
+from node.watch.private_directory import make_private_directory
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from protocol.shares.records import Job
@@ -50,6 +51,8 @@ class Preparation:
         """
         options = self._options
         held = self._held
+        for folder in options.folders:
+            make_private_directory(folder, held.agent.directory, options.given)
         with held.watches.ending_on_error():
             if options.launch.hosts == 1:
                 held.locks.acquire(options.folders)
