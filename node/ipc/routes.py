@@ -550,6 +550,7 @@ ROUTES: Mapping[str, Route] = {
             "program": _WORD,  # becomes the snapshots' `command`; at most 40 bytes
             "again": _FLAG,  # the run had finished
             "force": _FLAG,  # a snapshot counts as safe even if most persistent nodes are unreachable
+            "checkpoints": Argument(list, None),  # the globs of `--checkpoints`
         },
     ),
     # Chooses and records the versions of a run's inputs.

@@ -259,6 +259,7 @@ class Watches:
         registration.user = user
         registration.is_attempt = leftovers.has_attempt(context, registration)
         registration.command = terms.command if terms else ""
+        registration.checkpoint_globs = list(terms.checkpoint_globs) if terms else []
         registration.awaits_read = False
         if terms is not None or registration.generation < order.highest_generation(view, registration.name):
             registration.generation = order.next_generation(view, registration.name, terms.term if terms else 0)

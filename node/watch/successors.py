@@ -76,6 +76,7 @@ def _successor(context: AgentContext, watch: Watch) -> Registration | None:
         job_ns=old.job_ns,
         is_attempt=old.is_attempt,
         command=old.command,
+        checkpoint_globs=old.checkpoint_globs,
         named=old.named,
     )
     if is_name_taken:

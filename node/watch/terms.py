@@ -12,3 +12,4 @@ class AttemptTerms:
     name: str  # of the watch
     command: str  # see `protocol.streams.summary.command_of`
     term: Hlc  # of its lease, or 0 if the node had not caught up with the cluster
+    checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`

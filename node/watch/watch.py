@@ -336,6 +336,7 @@ class Watch:
             stop=lambda: self._inbox.is_stopping,
             incomplete_seconds=0.0 if has_succeeded else INCOMPLETE_SECONDS,
             is_supervised=self.registration.is_attempt and not has_ended,
+            checkpoint_globs=tuple(self.registration.checkpoint_globs),
         )
 
     async def _scan_and_commit(self, updater: Updater, settings: Settings, is_full: bool, began: float) -> Update:

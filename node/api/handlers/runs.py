@@ -163,16 +163,28 @@ class RunsHandler:
         return self._news(run, "")
 
     async def run_attempt(
-        self, run: str, token: str, name: str, path: str, program: str, again: bool, force: bool
+        self,
+        run: str,
+        token: str,
+        name: str,
+        path: str,
+        program: str,
+        again: bool,
+        force: bool,
+        checkpoints: list[Any] | None = None,
     ) -> RunNews:
         """Announce the watch `name` that the holder of a lease starts next, and protect what it may displace."""
         tenure = self.agent.runs.tenures.get(require_lease_name(run))
         if name.partition("/")[0] != run.partition(SEAT)[0] or len(program.encode()) > COMMAND_BYTES_MAX:
             raise ApiError("run_attempt needs a watch of this run, and a short program", EXIT_USAGE)
+        globs = tuple(checkpoints or ())
+        if any(type(glob) is not str for glob in globs):
+            raise ApiError("run_attempt: 'checkpoints' must be a list of strings", EXIT_USAGE)
         lease = self.agent.runs.lease(run)
         if lease is None or text_in(lease.meta, "token") != _token(token):
             raise ApiError(f"another attempt has taken over {name}", code=Code.CONFLICT)
-        self.agent.watches.announce(path, AttemptTerms(name, program, tenure.term if tenure else 0))
+        terms = AttemptTerms(name, program, tenure.term if tenure else 0, globs)
+        self.agent.watches.announce(path, terms)
         if tenure is not None:
             tenure.forced = force
         view = self.agent.core.streams

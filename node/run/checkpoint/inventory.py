@@ -21,11 +21,11 @@ from node.ingest.checkpoints.inspection import has_writer
 from node.ingest.checkpoints.names import is_log, may_be_save
 from node.run.checkpoint.contents import Contents, contents_of
 from node.watch.attempts import files_in
+from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, framework_at, inspect, is_cut_off, mark_of, save_at
 from node.watch.exclusions import Scope, included_entries
 from node.watch.unclosed import UnclosedFiles
 from protocol.errors import SporeError
-from protocol.fleet import path_matches
 from protocol.steps import is_setting, step_of
 
 LINKS_MAX = 100  # that one scan reports; a directory of links to data may have millions
@@ -100,11 +100,6 @@ class _FileState(Enum):
     WHOLE = auto()
     UNFINISHED = auto()
     NO_SAVE = auto()
-
-
-def matches(globs: Sequence[str], path: str) -> bool:
-    """Whether a glob of `--checkpoints` selects a path. A glob without a slash matches a name at any depth."""
-    return any(path_matches(glob if "/" in glob else f"**/{glob}", path) for glob in globs)
 
 
 class Inventory:

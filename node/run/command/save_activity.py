@@ -10,7 +10,7 @@ from pathlib import Path
 
 from node.ingest.checkpoints.frameworks import framework_of, will_be_renamed
 from node.ingest.checkpoints.names import may_be_save
-from node.run.checkpoint.inventory import matches
+from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import framework_at, inspect
 from protocol.steps import series_key
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from node.ipc import runs
@@ -43,7 +44,8 @@ class RunWatches:
         """
         # A local record of the attempt's start and end tells its writes from those that another program makes later.
         self._cleanup.enter_context(recording(self._agent.directory, name, folder))
-        response = self._agent.ask_if_supported(
+        announce = partial(
+            self._agent.ask_if_supported,
             "run_attempt",
             run=lease.run,
             token=lease.token,
@@ -53,6 +55,9 @@ class RunWatches:
             again=starts_again,
             force=options.force,
         )
+        response = announce(checkpoints=list(options.resume.globs))
+        if response is None:  # an agent of 0.4.0 rejects that argument
+            response = announce()
         if response:
             lease.on_response(response)
 
