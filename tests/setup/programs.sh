@@ -9,3 +9,13 @@ $install "ultralytics==8.4.*" "rl_zoo3==2.9.*" "chemprop==2.3.*"
 # newer huggingface_hub than LLaMA-Factory allows.
 $install "llamafactory==0.9.5"
 $install "transformers==5.6.0" "sentence-transformers==6.3.*"
+$install "transformers==5.6.0" "openmm==8.6.*" "speechbrain==1.1.*" "optuna==5.1.*"
+
+# GROMACS is not on PyPI. The build "nompi_h" has neither MPI nor CUDA.
+conda=$(command -v micromamba || command -v mamba || command -v conda) || {
+    echo "GROMACS comes from conda-forge; install micromamba, mamba or conda" >&2
+    exit 1
+}
+"$conda" create --quiet --yes --prefix "$(realpath "$1")/gromacs" --override-channels --channel conda-forge \
+    "gromacs=2026.*=nompi_h*" >/dev/null
+ln -sf ../gromacs/bin/gmx "$1/bin/gmx"

@@ -9,13 +9,19 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandError
+from node.restore import restore
+from node.run import EXIT_PREEMPTED
 from storage.snapshots.entries import ASIDE, RESTORING
+from tests.support import program_results
 from tests.support.paths import ROOT
 from tests.support.rented import SECONDS_MAX, Machine
 
@@ -30,6 +36,24 @@ OFFLINE = {
     "YOLO_AUTOINSTALL": "0",
 }
 WITH_ONLY_LOOPBACK = ("unshare", "--net", "sh", "-c", 'ip link set lo up && cd "$1" && eval "exec $2"', "sh")
+# All that spore may say about a correct run. Any other line is a false warning, whether or not it has that word.
+ROUTINE = (
+    r"\S+ starts without a checkpoint",
+    r"\S+ (is restored to|resumed from) .*",
+    r"\S+ finds .* in its directory",
+    r"passing .* to the trainer of .*",
+    r"the agent goes on counting from step .*",
+    r".*; the command has \d+ s to exit",
+    r"the command is saving, so the signal waits .*",
+    r"the trainer saved step \d+ after SIGTERM",
+    r"waiting (until \S+ is safe|up to \d+ s).*",
+    r"\S+ (was preempted|finished), and its files are safe.*",
+)
+# These are true only if a save was interrupted, or if a machine was destroyed before its last writes were durable.
+AFTER_INTERRUPTION = (
+    r"\S+ was not completed, and is left out",
+    r"the last writes of .* are on no reachable node",
+)
 
 
 def trainer_step(path: Path) -> int:
@@ -65,9 +89,12 @@ class Program:
     data: str  # the argument of make_data.py
     saves: tuple[str, ...]
     step_of: Callable[[Path], int]
+    own_line: str = ""  # by default, the line is read from the guide
 
     @property
     def line(self) -> str:
+        if self.own_line:
+            return self.own_line
         guide = (ROOT / "docs/guides/trainers.md").read_text()
         return re.findall(rf"^\| {self.title} \|.*\| `(spore run .*)` \|$", guide, re.MULTILINE)[0]
 
@@ -116,23 +143,105 @@ PROGRAMS = {
     "ultralytics": Program("Ultralytics", "programs", "images", ("last.pt",), pickled_number("epoch")),
     "rl_zoo3": Program("rl_zoo3", "programs", "", ("*_steps.zip",), lambda path: int(path.name.split("_")[2])),
 }
+# These programs load their own state, and their results are reproducible.
+SELF_RESUMING = {
+    "openmm": Program(
+        "OpenMM",
+        "programs",
+        "",
+        ("state.chk",),
+        program_results.openmm_step,
+        "spore run --name openmm --dir outputs -- python simulate.py",
+    ),
+    "gromacs": Program(
+        "GROMACS",
+        "programs",
+        "argon",
+        ("md.cpt",),
+        program_results.gromacs_step,
+        "spore run --name gmx --dir outputs -- gmx mdrun -s md.tpr -deffnm outputs/md -cpi outputs/md.cpt",
+    ),
+    "speechbrain": Program(
+        "SpeechBrain",
+        "programs",
+        "",
+        ("CKPT+*",),
+        program_results.speechbrain_epoch,
+        "spore run --name speech --dir results -- python train.py",
+    ),
+    "optuna": Program(
+        "Optuna",
+        "programs",
+        "text",
+        ("study.db",),
+        program_results.optuna_trial_count,
+        "spore run --name study --dir outputs -- python search.py",
+    ),
+}
+ALL_PROGRAMS = PROGRAMS | SELF_RESUMING
 
 
 class ProgramMachine(Machine):
     """A machine with one program's project. Its agent has the host's network, and `spore run` has only loopback."""
 
     def __init__(self, disk: Path, name: str, data: Path) -> None:
-        program = PROGRAMS[name]
+        program = ALL_PROGRAMS[name]
         path = os.pathsep.join([str(program.bin), str(Path(sys.prefix, "bin")), os.environ["PATH"]])
         super().__init__(disk, OFFLINE | {"PATH": path, "HOME": str(disk / "home"), "KERAS_BACKEND": "torch"})
         self.env.pop("PYTEST_CURRENT_TEST", None)  # Ultralytics would behave as in its own tests
         (disk / "home/.config").mkdir(parents=True)
+        self.program = program
         self.project = self.outputs.parent
         self.outputs = self.project / program.option("--dir")
         shutil.copytree(PROJECTS / name, self.project, dirs_exist_ok=True)
         shutil.copytree(data, self.project / "data")
 
     def enter(self, line: str) -> ProgramMachine:
-        """Start a shell line in the project's directory."""
+        """Start a shell line in the project's directory, with an empty log."""
+        self._log.write_text("")
         self.process = self._spawn([*WITH_ONLY_LOOPBACK, str(self.project), line], self._log)
         return self
+
+    def first_saved_step(self, line: str) -> int:
+        """Start a shell line, and wait for its first save."""
+        began = time.time()
+        self.enter(line)
+
+        def saved() -> list[int]:
+            assert self.process.poll() is None, self.said()
+            return self.program.steps(self.outputs, since=began)
+
+        return min(self.until(saved, "the program saves"))
+
+    def preempt(self) -> None:
+        """Send SIGTERM to `spore run`, which must then call the files safe."""
+        self.process.terminate()
+        assert self.wait() == EXIT_PREEMPTED, self.said()
+        self.heard("its files are safe")
+
+    def false_warnings(self, *expected: str) -> list[str]:
+        """Return spore's lines that are neither routine nor expected. A line may follow a progress bar."""
+        allowed = "|".join([*ROUTINE, *AFTER_INTERRUPTION, *expected])
+        lines = re.findall(r"spore: (.*)", self.said())
+        print(*lines, sep="\n")
+        return [line for line in lines if not re.fullmatch(allowed, line)]
+
+
+class DurableSaves:
+    """Reads the step of a run's newest durable snapshot from the files that a keeper restores."""
+
+    def __init__(self, fleet: LocalFleet, program: Program, scratch: Path) -> None:
+        self._fleet, self._program, self._scratch = fleet, program, scratch
+        self._steps: dict[str, int] = {}
+
+    def step(self) -> int:
+        name = self._program.option("--name")
+        try:
+            rows = self._fleet.ask("keeper-1", "snapshots", name=name)
+            snapshot = next((row["snapshot"] for row in rows if row["durable"]), None)
+            if snapshot is not None and snapshot not in self._steps:
+                restore(self._fleet.nodes["keeper-1"].folder, name, self._scratch / snapshot, snapshot=snapshot)
+                self._steps[snapshot] = max(self._program.steps(self._scratch / snapshot), default=0)
+        except CommandError:  # there is no snapshot yet, or a newer one has just replaced it
+            pass
+        return max(self._steps.values(), default=0)

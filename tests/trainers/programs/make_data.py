@@ -1,5 +1,6 @@
 """Generates a program's tiny model or data set in the current directory: make_data.py KIND."""
 
+import itertools
 import json
 import random
 import sys
@@ -43,5 +44,13 @@ def molecules():
     Path("molecules.csv").write_text("smiles,carbons\n" + "".join(f"{each},{each.count('C')}\n" for each in chains))
 
 
+def argon():
+    lines = ["Argon", "216"]
+    for number, cell in enumerate(itertools.product(range(6), repeat=3), start=1):
+        position = "".join(f"{0.5 * index:8.3f}" for index in cell)
+        lines.append(f"{number:5}AR      AR{number:5}{position}")
+    Path("argon.gro").write_text("\n".join([*lines, "3 3 3\n"]))
+
+
 random.seed(0)
-{"text": text, "images": images, "molecules": molecules}[sys.argv[1]]()
+{"text": text, "images": images, "molecules": molecules, "argon": argon}[sys.argv[1]]()
