@@ -38,20 +38,14 @@ class Plan:
     related: bool = False  # the destination and the snapshot have a name in common
 
 
-def rename_unfinished(listing: Listing, hide: bool) -> list[str]:
-    """Give the checkpoints that were never finished a name that no trainer resumes from. Return the new paths.
-
-    With `hide`, a directory's name also begins with a dot, because scripts parse the number in each `checkpoint-*`.
-    """
+def rename_unfinished(listing: Listing) -> list[str]:
+    """Give the checkpoints that were never finished a name that no trainer resumes from. Return the new paths."""
     renamed = []
-    named_earlier = {path for path in listing.folders if hide and is_visibly_unfinished(path)}
-    for path in sorted(listing.index.incomplete | named_earlier, reverse=True):
-        entry, target = listing.get(path), path if path in named_earlier else path + NEVER_FINISHED
+    for path in sorted(listing.index.incomplete, reverse=True):
+        entry = listing.get(path)
         if entry is None:
             continue
-        if hide and entry.type == "d" and is_visibly_unfinished(target):
-            folder, _, name = target.rpartition("/")
-            target = joined(folder, f".{name}")
+        target = path + NEVER_FINISHED
         while listing.get(target) is not None:
             target += NEVER_FINISHED
         if len(os.fsencode(target.rpartition("/")[2])) <= NAME_BYTES_MAX:
@@ -60,11 +54,6 @@ def rename_unfinished(listing: Listing, hide: bool) -> list[str]:
             listing.remove(path)
             renamed.append(target)
     return renamed
-
-
-def is_visibly_unfinished(path: str) -> bool:
-    name = path.rpartition("/")[2]
-    return name.endswith(NEVER_FINISHED) and not name.startswith(".")
 
 
 class Planner:

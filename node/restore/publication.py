@@ -42,7 +42,7 @@ class Aside:
             os.makedirs(os.path.dirname(f"{self.directory}/{path}"), exist_ok=True)
             source = f"{self._root}/{path}"
             with writable(os.path.dirname(source)):
-                _move(source, f"{self.directory}/{path}")
+                move(source, f"{self.directory}/{path}")
             self.paths.append(path)
 
 
@@ -93,7 +93,7 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
     aside.move(plan.aside)
     for path in plan.moves:
         aside.move([path])  # it appeared during the download
-        _move(f"{staged}/{path}", f"{root}/{path}")
+        move(f"{staged}/{path}", f"{root}/{path}")
     for parent in {path.rpartition("/")[0] for path in plan.moves}:
         fsync_folder(Path(root, parent))
     folders = [entry for entry in plan.staged if entry.type == "d"]
@@ -113,7 +113,7 @@ def backdate(root: str, paths: Iterable[str], before_ns: int, aside: Aside) -> N
             aside.move([path])
 
 
-def _move(source: str, target: str) -> None:
+def move(source: str, target: str) -> None:
     """Rename, or copy and delete if a mount point is between the two."""
     try:
         _rename(source, target)
@@ -124,13 +124,15 @@ def _move(source: str, target: str) -> None:
         _remove_folder(holder)
         os.mkdir(holder, 0o700)
         is_folder = stat.S_ISDIR(os.lstat(source).st_mode)
-        if is_folder:
-            shutil.copytree(source, f"{holder}/copy", symlinks=True)
-        else:
-            shutil.copy2(source, f"{holder}/copy", follow_symlinks=False)
-        _rename(f"{holder}/copy", target)
+        try:
+            if is_folder:
+                shutil.copytree(source, f"{holder}/copy", symlinks=True)
+            else:
+                shutil.copy2(source, f"{holder}/copy", follow_symlinks=False)
+            _rename(f"{holder}/copy", target)
+        finally:
+            _remove_folder(holder)
         os.sync()
-        os.rmdir(holder)
         (_remove_folder if is_folder else os.unlink)(source)
 
 

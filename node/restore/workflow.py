@@ -15,7 +15,8 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import moment
 from node.restore.local import LocalData
-from node.restore.plan import Plan, Planner, is_visibly_unfinished, rename_unfinished
+from node.restore.plan import Plan, Planner, rename_unfinished
+from node.restore.provenance import release
 from node.restore.publication import Aside, backdate, private_folder, publish, writable
 from node.restore.selection import Selection, UnmatchedError
 from node.restore.source import Source
@@ -90,7 +91,10 @@ def restore(
         with job.working_in(destination):
             for _ in range(ROUNDS_MAX):
                 with suppress(_Pruned):
-                    return job.first_of(rows)
+                    restored = job.first_of(rows)
+                    if rows[0].get("command") and not keep_newer:  # the user has asked for a run's files
+                        release(Path(job.root), directory, job.name, has_other_files=keep_extra or only is not None)
+                    return restored
                 rows = job.candidates(at, node, snapshot)
     except OSError as error:
         where = error.filename or destination
@@ -111,21 +115,23 @@ def stage_newest(directory: Path, name: str, destination: Path) -> None:
     with job.working_in(destination):
         source = Source(directory, name, available[0]["snapshot"])
         listing = source.listing()
-        rename_unfinished(listing, hide=True)
+        rename_unfinished(listing)
         Staging(f"{job.root}/{RESTORING}/{TREE}", source, listing.index).fill(list(listing.below()))
 
 
-def discard_staged(destination: Path) -> None:
+def discard_staged(destination: Path, selections_too: bool = False) -> None:
     """Delete the files that were staged for a restore which will not happen. A failure only leaves them in place.
 
-    They stay if another restore is running, or if one has published only a part of them.
+    They stay if another restore is running, or if one has published only a part of them. `selections_too` includes
+    the files of `--only`, of inputs and of multi-host saves.
     """
-    root = os.path.realpath(destination)
-    if not os.path.isdir(f"{root}/{RESTORING}"):
+    if not os.path.isdir(f"{destination}/{RESTORING}"):
         return
+    root = os.path.realpath(destination)
     with suppress(OSError, CommandError), _locked_staging(root, destination):
         if not os.path.exists(f"{root}/{PUBLISHING}"):
-            shutil.rmtree(f"{root}/{RESTORING}/{TREE}", ignore_errors=True)
+            for tree in (TREE, SELECTED, SAVES) if selections_too else (TREE,):
+                shutil.rmtree(f"{root}/{RESTORING}/{tree}", ignore_errors=True)
 
 
 def matching(name: str, known: list[Row], at: float | None, node: str) -> list[Row]:
@@ -220,7 +226,7 @@ class _Job:
             return self._restore_selection(row, self.only)
         source, work = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}"
         listing, aside = source.listing(), Aside(self.root)
-        unfinished = rename_unfinished(listing, hide=self.keep_newer)
+        unfinished = rename_unfinished(listing)
         own = self._own(source, listing)
         checkpoints = (
             [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
@@ -231,7 +237,6 @@ class _Job:
         # With --to, a temporary node answers, which knows no directory.
         plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
         torn = [found.path for found in checkpoints if found.path and not found.whole]
-        torn += [path for path in plan.kept if is_visibly_unfinished(path) and Path(self.root, path).is_dir()]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
         fetched_bytes = Staging(f"{work}/{TREE}", source, listing.index).fill(plan.staged)
         Path(self.root, PUBLISHING).touch()
@@ -254,7 +259,7 @@ class _Job:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
         source, staged = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}/{SELECTED}"
         listing, aside = source.listing(), Aside(self.root)
-        unfinished = rename_unfinished(listing, hide=False)
+        unfinished = rename_unfinished(listing)
         whole_folders = only.narrow(listing, self.name)
         plan = Planner(self.root, listing, self._own(source, listing)).plan()
         if not self.keep_extra:

@@ -16,13 +16,16 @@ from node.run.command.observer import Observer
 from node.run.hosts.agreement import Agreement, Start, watch_name
 from node.run.hosts.launcher import ALONE
 from node.run.hosts.rendezvous import RegroupError, Rendezvous, StopRequestedError
-from node.run.hosts.shared_disk import all_hosts_share, host_marker
+from node.run.hosts.shared_disk import all_hosts_share, host_marker, remove_stale_markers
 from node.run.messages import say
 from node.run.options import Options
 from node.run.resources import Resources
+from node.run.restoring.inputs import visible_directories
 from node.run.restoring.resume import KnownRun, Resumption
+from node.run.restoring.tidying import tidy_run_directory
 from node.run.writer.directories import possible_watch_names
 from node.run.writer.lease import Lease
+from node.run.writer.other_runs import RunFiles
 from node.run.writer.prefetch import prefetching
 from node.watch.private_directory import make_private_directory
 from node.workflows.errors import usage_errors
@@ -42,6 +45,8 @@ class Preparation:
         self._known = known
         self._starts_again = starts_again
         self._agreement = Agreement(resumption, known, options.whole)
+        self._visible = visible_directories(options, held.agent.directory)
+        self._files: dict[Path, RunFiles] = {}
         self.job: Job | None = None  # if there are several hosts, once they have met
 
     def run(self) -> Start:
@@ -52,12 +57,15 @@ class Preparation:
         options = self._options
         held = self._held
         for folder in options.folders:
-            make_private_directory(folder, held.agent.directory, options.given)
+            make_private_directory(folder, held.agent.directory, self._visible)
+            self._files[folder] = RunFiles(folder, options, held.agent, self._known.deleted_ms)
+            self._files[folder].refuse_other_runs()
         with held.watches.ending_on_error():
             if options.launch.hosts == 1:
                 held.locks.acquire(options.folders)
                 with prefetching(self._resumption, self._known):
                     lease = held.ownership.acquire(options.name, options)
+                remove_stale_markers(options.folder)
                 held.inputs.begin(options, lease.token, self._starts_again)
                 start = self._prepare_as_only_writer()
             else:
@@ -99,6 +107,7 @@ class Preparation:
             continued[folder] = resumption.restore(self._known.absent_nodes, self._known.was_written_here)
             if not continued[folder]:
                 warn_of_former_name(resumption, options.name, other_names.values())
+        self._tidy()
         self._watch(options.folder, options.name, start.continued)
         for folder, name in other_names.items():
             self._watch(folder, name, continued[folder])
@@ -166,6 +175,7 @@ class Preparation:
         if job.host == 0:
             self._held.ownership.acquire(options.name, options)
         start = self._agreement.restore_together(rendezvous, job)
+        self._tidy()
         self.observe(start, is_first_host=job.host == 0)  # the watch of a job observes the reads from its beginning
         job_terms = asdict(job) | {"resumes": start.checkpoint, "again": self._starts_again}
         name = watch_name(options.name, job.host)
@@ -173,11 +183,18 @@ class Preparation:
         say(f"this is host {job.host} of {job.hosts}")
         return start
 
+    def _tidy(self) -> None:
+        """Move spore's own files out of the restored directories."""
+        for folder in self._options.folders:
+            with usage_errors(writing=folder):
+                tidy_run_directory(folder, self._held.agent.directory, self._visible, say)
+
     def _watch(self, folder: Path, name: str, continued: bool, **job_terms: object) -> None:
         """Begin a watch under the run's lease if this host has it, and otherwise under its seat."""
         watches = self._held.watches
         lease = self._held.ownership.leases[-1]
         watches.announce(folder, name, lease, self._options, self._starts_again)
+        self._held.cleanup.enter_context(self._files[folder].recording(name))
         watches.begin(folder, name, self._options.keep_last, continued, **job_terms)
 
 

@@ -27,15 +27,15 @@ class Resources:
 
     def __init__(self, options: Options) -> None:
         launch = options.launch
-        self._cleanup = ExitStack()
+        self.cleanup = ExitStack()
         self.events = Events(None if launch.wrapper else options.events)
         on_stop = partial(self.events.write, "stopping")
         self.supervisor = Supervisor(options.notice_signal, say, options.folders, options.resume.globs, on_stop)
         self.agent = AgentLink(options.data, self.supervisor)
         self.inputs = Inputs(say)
-        self._cleanup.callback(self.inputs.close)
-        self.locks = DirectoryLocks(self._cleanup)
-        self.watches = RunWatches(self.agent, self._cleanup)
+        self.cleanup.callback(self.inputs.close)
+        self.locks = DirectoryLocks(self.cleanup, options.data)
+        self.watches = RunWatches(self.agent, self.cleanup)
         self.ownership = Ownership(self.agent, self.watches, self.supervisor)
         self.other_ranks = OtherRanks(address_of(options.name, launch.host, options.folder), launch.wrappers - 1)
         self.recorder = Recorder(None, self.supervisor.agents, say)
@@ -70,7 +70,7 @@ class Resources:
         if self.rendezvous is not None:
             self.rendezvous.close()
         self.ownership.release(outcome)
-        self._cleanup.close()
+        self.cleanup.close()
         self.other_ranks.close(exit_code)
         self.events.write("ended", state=outcome.state if exit_code else runs.FINISHED, exit_code=exit_code)
         self.recorder.await_reader()

@@ -105,6 +105,18 @@ def included_entries(
         os.close(fd)
 
 
+def included_below(root: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield all that a snapshot would contain, each directory before its contents. Unreadable ones count as empty."""
+    stack: list[tuple[str, Scope]] = [("", ())]
+    while stack:
+        folder, outer = stack.pop()
+        with suppress(OSError):
+            for path, entry, scope in included_entries(root, folder, outer, lambda path, entry: True):
+                yield path, entry
+                if entry.is_dir(follow_symlinks=False):
+                    stack.append((path, scope))
+
+
 def excluded_below(root: str, top: str, outer: Scope) -> set[str]:
     """Return the excluded files and directories below `top`, without the contents of those directories.
 

@@ -17,10 +17,13 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
+from node.host.atomic_files import replace_file
 from storage.snapshots.entries import ASIDE
 
 LABEL_CHARACTERS_MAX = 60  # of up to four bytes each, in a name of 255 bytes
 MODE = 0o755  # the agent may belong to another user; each directory of set-aside files has the mode 0700
+SERVED = "directory"  # a file with the relative path of the directory that the private one belongs to
+_NAME = re.compile(r".*-[0-9a-f]{12}", re.DOTALL)
 _PRIVATE_NODE = re.compile(r"/runs/[^/]+-[0-9a-f]{8}$")  # below the data directory; see `spore run --to`
 
 
@@ -39,7 +42,7 @@ def private_directory(folder: Path | str, data: Path) -> Path:
 
 
 def make_private_directory(folder: Path, data: Path, visible: Collection[Path] = ()) -> Path:
-    """Create the private directory of an existing `folder`, if possible outside the `visible` directories.
+    """Create the private directory of `folder`, if possible outside the `visible` directories.
 
     An earlier one is kept unless it is in a visible directory, from which it is moved.
     """
@@ -62,8 +65,19 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
                     earlier.parent.rmdir()
             _make_trusted(place, root)
             os.utime(place)  # fails unless it is writable, and makes it the one that `private_directory` finds
+            with suppress(OSError):  # the disk may be full
+                replace_file(place / SERVED, os.fsencode(os.path.relpath(root, place)), mode=0o644)
+                replace_file(place / ".gitignore", b"*\n", mode=0o644)
             return place
     return root / ASIDE
+
+
+def served_by(place: Path) -> Path | None:
+    """Return the directory whose private directory is `place`, or None if `place` is something else."""
+    with suppress(OSError, ValueError):
+        if _NAME.fullmatch(place.name):
+            return Path(os.path.realpath(place / os.fsdecode((place / SERVED).read_bytes())))
+    return None
 
 
 def _places(root: Path, data: Path) -> list[Path]:
@@ -104,6 +118,8 @@ def _is_in_project(place: Path) -> bool:
 
 
 def _device(path: Path) -> int | None:
-    with suppress(OSError):
-        return path.stat().st_dev
+    """Return the file system that a path is on, or would be created on."""
+    for each in (path, *path.parents):
+        with suppress(OSError):
+            return each.stat().st_dev
     return None

@@ -11,8 +11,8 @@ from enum import Enum, auto
 
 from protocol.steps import is_behind, is_called_latest, series_key, step_of
 
-_SOURCE_ENDINGS = (".py", ".sh", ".ipynb")
-_SETTINGS_ENDINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
+SOURCE_ENDINGS = (".py", ".sh", ".ipynb")
+SETTINGS_ENDINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 
 
 class Choice(Enum):
@@ -94,9 +94,9 @@ def is_users(local: Local, directory: Directory, snapshot: Snapshot) -> bool:
 
     A machine's set-up may bring default settings, so those stay only in the directory that continues the snapshot.
     """
-    if local.path.endswith(_SOURCE_ENDINGS):
+    if local.path.endswith(SOURCE_ENDINGS):
         return not is_abandoned(local, directory, snapshot)
-    return local.path.endswith(_SETTINGS_ENDINGS) and directory.continues
+    return local.path.endswith(SETTINGS_ENDINGS) and directory.continues
 
 
 def choose_file(local: Local, directory: Directory, snapshot: Snapshot) -> Choice:

@@ -72,7 +72,7 @@ def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(fleet: Lo
         assert f"from {second.outputs}/checkpoint-{step}\n" in second.said()
         assert listed(fleet, "moving", "failed")["exit_code"] == 3
         finishes(second, "moving", step)
-        assert list(second.outputs.glob(".spore-aside/*/checkpoint-999/config.json"))
+        assert second.set_aside("checkpoint-999/config.json")
 
         assert second.run("moving", ["false"]) == 0
         assert "moving has finished" in second.said()

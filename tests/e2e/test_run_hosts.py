@@ -89,8 +89,8 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: Loca
     saves(hosts, "layouts", [later, {}], code=3)
     saves(hosts, "layouts", [{}, {}])
     assert not [path for path in files_of(hosts[0]) if "200/" in path]
-    assert list(hosts[0].outputs.glob(".spore-aside/*/verl/global_step_200/actor"))
-    assert not list(hosts[0].outputs.glob(".spore-aside/*/*/*100"))
+    assert hosts[0].set_aside("verl/global_step_200/actor")
+    assert not hosts[0].set_aside("*/*100")
 
     trackers = {f"{folder}/latest_checkpointed_iteration.txt": b"100" for folder in ("megatron", "verl")}
     trackers["deepspeed/latest"] = b"global_step100"

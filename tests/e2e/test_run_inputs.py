@@ -50,7 +50,7 @@ def put(fleet: LocalFleet, path: Path, kind: str, name: str) -> None:
 
 def files_in(folder: Path) -> dict[str, str]:
     found = {str(path.relative_to(folder)): path for path in folder.rglob("*") if path.is_file()}
-    return {name: path.read_text() for name, path in found.items() if ".spore-aside" not in name}
+    return {name: path.read_text() for name, path in found.items()}
 
 
 def test_later_attempts_get_the_first_version_until_the_user_asks_for_the_newest(

@@ -63,4 +63,4 @@ def test_an_attempt_is_killed_with_its_agent(fleet: LocalFleet, tmp_path: Path, 
             write(weights, safetensors(b"base"))
         assert machine.run(set_up, [sys.executable, "-c", LOAD, weights]) == 0, machine.said()
         assert f"loaded {loaded}" in machine.said()
-        assert bool(list(machine.outputs.glob(".spore-aside/*/model.safetensors"))) is (set_up != "never")
+        assert bool(machine.set_aside("model.safetensors")) is (set_up != "never")

@@ -194,7 +194,7 @@ def test_a_trainer_may_refuse_an_existing_directory(machine: Machine) -> None:
         shutil.rmtree(machine.outputs, ignore_errors=True)
         assert machine.run("refusing", shell(machine, f'{script} # "$@"', name), *options) == 3, machine.said()
     assert sorted(path.name for path in machine.outputs.glob("*.*")) == ["ckpt-1.pt", "ckpt-2.pt"]
-    assert len(list(machine.outputs.parent.glob("outputs.spore-aside-*/train.log"))) == 1
+    assert len(machine.set_aside("train.log")) == 1
 
 
 def test_a_directory_that_the_command_creates_is_no_replacement(machine: Machine) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 
 from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.watch.private_directory import private_directory
 from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]
@@ -98,6 +99,10 @@ class Machine:
             options = {"env": self.env, "cwd": ROOT, "start_new_session": True}
             self._started.append(LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options))
         return self._started[-1]
+
+    def set_aside(self, pattern: str) -> list[Path]:
+        """Return the matching paths that have been set aside from the run's directory."""
+        return list(private_directory(self.outputs, self.data).glob(f"*/{pattern}"))
 
     def said(self) -> str:
         return self._log.read_text(errors="replace")

@@ -123,8 +123,9 @@ class Agreement:
         own = replace(self._resumption, name=watch_name(self._resumption.name, job.host))
         shares = shares_in(folder)
         # Machines may swap their ranks, so the directory may still have another host's checkpoints.
-        self._try_restore(partial(plain_checkpoints.assign_to_host, folder, job.host, shares))
+        self._try_restore(partial(plain_checkpoints.assign_to_host, folder, own.directory, job.host, shares))
         continued = own.restore(self._known.absent_nodes, wrote_last=False, leave=shares)
+        self._try_restore(lambda _: plain_checkpoints.convert_copies_file(folder))
         checkpoints = plain_checkpoints.own_checkpoints(folder, shares_in(folder))
         steps = plain_checkpoints.steps_of(checkpoints)
         rendezvous.post(offered=True, steps=steps, step_ids=own_steps.step_ids_of(checkpoints), earlier=own.exists())

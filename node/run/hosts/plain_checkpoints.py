@@ -1,32 +1,41 @@
 """Handles the checkpoints of a multi-host run that are not saves: single files, and directories without ranks' files.
 
 They are in the snapshots of the host that wrote them. If several hosts write such checkpoints, they agree on a step
-(see `own_steps`). If only the first host does, the others get a copy of its newest, which they list in `.spore-copies`.
+(see `own_steps`). If only the first host does, the others get a copy of its newest.
+
+A copy must be recognized on the host's next machine too, so its mark has to be in the snapshot. The mark is in the last
+digits of the modification time, which adds no file. Only a file system with coarser times gets `.spore-copies`.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import zlib
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
 from node.ingest.checkpoints.formats import DamagedError, parse_json, read_whole
+from node.restore.labels import read_label, write_label
 from node.restore.plan import is_copy_of
 from node.restore.publication import Aside, private_folder
 from node.restore.source import Source
 from node.restore.staging import Staging
 from node.run.checkpoint.ranking import is_named_best
 from node.run.hosts.trackers import later_than, point_trackers
+from node.run.restoring.tidying import HOST
+from node.watch.attempts import files_in
 from node.watch.checkpoints import Found, checkpoints_in
 from protocol.steps import is_called_latest, is_same_step, newest_of, series_key, step_of
 from storage.snapshots.entries import RESTORING, Entry
 from storage.snapshots.listing import Listing
 
 COPIES = ".spore-copies"  # the save time of each checkpoint that was copied from the first host, by path
-HOST = ".spore-host"  # the number of the host that the directory serves
+HOST_LABEL = "host"  # the number of the host that the directory serves
+MARK_NS = 10**7  # a mark changes a time by less than a tick of the slowest kernel clock
 UNNUMBERED = -1  # in place of a step
 STEPS_MAX = 16  # in a note; hosts that lag further behind each other have no step in common
 
@@ -40,13 +49,12 @@ def own_checkpoints(folder: Path, shares: Collection[str]) -> list[Found]:
     copied_ns = _recorded_copies(folder)
     own = []
     for found in checkpoints_in(folder):
-        is_copy = copied_ns.get(found.path) == found.saved_ns
-        if found.whole and found.path not in shares and not is_copy:
+        if found.whole and found.path not in shares and not _is_copy(found, copied_ns):
             own.append(found)
     return own
 
 
-def assign_to_host(folder: Path, host: int, shares: Collection[str], aside: Aside) -> None:
+def assign_to_host(folder: Path, data: Path, host: int, shares: Collection[str], aside: Aside) -> None:
     """Record which host a directory serves. If it served another before, move that host's checkpoints aside.
 
     Machines may swap their ranks between attempts, and a host must not resume from another host's state.
@@ -54,13 +62,42 @@ def assign_to_host(folder: Path, host: int, shares: Collection[str], aside: Asid
     number = b"%d\n" % host
     try:
         previous = read_whole(folder / HOST)
-    except DamagedError:  # the directory is new, or has served a run on one host
-        previous = number
-    if previous != number:
-        foreign = [found.path for found in own_checkpoints(folder, shares) if found.path]
-        aside.move([*foreign, HOST])
-    if not (folder / HOST).exists():
-        replace_file(folder / HOST, number, mode=0o644)
+    except DamagedError:
+        previous = read_label(folder, data, HOST_LABEL)
+    if previous not in (number, b""):  # without a number, the directory is new or has served a run on one host
+        aside.move(found.path for found in own_checkpoints(folder, shares) if found.path)
+    write_label(folder, data, HOST_LABEL, number)
+    (folder / HOST).unlink(missing_ok=True)
+
+
+def convert_copies_file(folder: Path) -> None:
+    """Replace `.spore-copies`, which release 0.4.0 always wrote, with marks if that is possible. Raises OSError."""
+    if (folder / COPIES).exists():
+        _mark_copies(folder, _unchanged_copies(folder))
+
+
+def _mark_copies(folder: Path, paths: Collection[str]) -> None:
+    """Mark checkpoints as copies, so that the next attempt does not offer them as this host's own."""
+    for path in paths:
+        for file, status in files_in(str(folder / path)).items():
+            with suppress(PermissionError):
+                os.utime(file, ns=(status.st_atime_ns, _marked(path, status.st_mtime_ns)), follow_symlinks=False)
+    copies = [found for found in checkpoints_in(folder) if found.path in paths]
+    unmarked_ns = {found.path: found.saved_ns for found in copies if not _is_copy(found, {})}
+    if unmarked_ns:
+        replace_file(folder / COPIES, json.dumps(unmarked_ns).encode(), mode=0o644)
+    else:
+        (folder / COPIES).unlink(missing_ok=True)
+
+
+def _marked(path: str, time_ns: int) -> int:
+    """Return a time with the mark of a checkpoint. The mark is odd, so no rounded time has it."""
+    mark = zlib.crc32(os.fsencode(path)) % MARK_NS | 1
+    return time_ns - time_ns % MARK_NS + mark
+
+
+def _is_copy(found: Found, copied_ns: dict[str, object]) -> bool:
+    return found.saved_ns in (_marked(found.path, found.saved_ns), copied_ns.get(found.path))
 
 
 def _recorded_copies(folder: Path) -> dict[str, object]:
@@ -122,9 +159,7 @@ def copy_newest(source: Source, folder: Path, is_first_host: bool, aside: Aside)
         point_trackers(folder, path)
 
     if not is_first_host:
-        # The next attempt must not offer these copies as checkpoints that this host wrote.
-        copied_ns = {found.path: found.saved_ns for found in checkpoints_in(folder) if found.path in wanted}
-        replace_file(folder / COPIES, json.dumps(copied_ns).encode(), mode=0o644)
+        _mark_copies(folder, wanted)
     shutil.rmtree(staging)
     with suppress(OSError):
         staging.parent.rmdir()
@@ -134,7 +169,7 @@ def _unchanged_copies(folder: Path) -> set[str]:
     """Return the copies from the first host that this host has not saved over since. They are safe to delete."""
     copied_ns = _recorded_copies(folder)
     inner = [found for found in checkpoints_in(folder) if found.path]  # "" is the run's directory itself
-    return {found.path for found in inner if copied_ns.get(found.path) == found.saved_ns}
+    return {found.path for found in inner if _is_copy(found, copied_ns)}
 
 
 def _entries_by_checkpoint(listing: Listing, paths: Sequence[str]) -> dict[str, list[Entry]]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from node.ipc.errors import CommandError
 from node.restore.publication import private_folder
 from node.run.hosts.rendezvous import Rendezvous
+from node.run.restoring.tidying import HOST_MARKER
 from protocol.errors import Code
 from protocol.shares.records import Job
 from storage.snapshots.entries import ASIDE
@@ -20,7 +21,7 @@ def host_marker(folder: Path, token: str) -> Iterator[None]:
 
     Equal paths do not show whether the hosts have one disk. If they do, only the first may restore it.
     """
-    marker = Path(private_folder(str(folder), ASIDE), f"host-{token}")
+    marker = Path(private_folder(str(folder), ASIDE), HOST_MARKER + token)
     marker.touch()
     try:
         yield
@@ -30,13 +31,22 @@ def host_marker(folder: Path, token: str) -> Iterator[None]:
             marker.parent.rmdir()
 
 
+def remove_stale_markers(folder: Path, tokens: Collection[str] = ()) -> None:
+    """Delete the markers of hosts that were killed while they waited. `tokens` belong to the present hosts."""
+    with suppress(OSError):
+        for marker in (folder / ASIDE).glob(f"{HOST_MARKER}*"):
+            if marker.name.removeprefix(HOST_MARKER) not in tokens and marker.is_file():
+                marker.unlink(missing_ok=True)
+
+
 def all_hosts_share(folder: Path, rendezvous: Rendezvous, job: Job) -> bool:
     """Whether all hosts use one directory. The first host looks for the others' marker files, and tells them.
 
     Raises CommandError if only some hosts share it, and RegroupError if a host leaves.
     """
+    remove_stale_markers(folder, [seat.token for seat in rendezvous.members])
     if job.host == 0:
-        is_visible = [(folder / ASIDE / f"host-{seat.token}").exists() for seat in rendezvous.members[1:]]
+        is_visible = [(folder / ASIDE / (HOST_MARKER + seat.token)).exists() for seat in rendezvous.members[1:]]
         if any(is_visible) and not all(is_visible):
             message = f"only some hosts share {folder}; give each host a directory of its own, or all the same"
             raise CommandError(message, code=Code.CONFLICT)

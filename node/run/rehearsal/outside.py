@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.watch.exclusions import ENVIRONMENT_MARKS, NODE_MARKS
+from node.watch.exclusions import ENVIRONMENT_MARKS, NODE_MARKS, OWN_FOLDERS
 
 ENTRIES_MAX = 200_000  # that the search visits, nearest first; a project may contain a dataset
 FILES_MAX = 10_000  # that are remembered
-REGENERATED = frozenset({".git", "__pycache__", ".cache", ".triton", ".nv", "node_modules"})
+REGENERATED = frozenset({".git", "__pycache__", ".cache", ".triton", ".nv", "node_modules", *OWN_FOLDERS})
 VIRTUAL = (Path("/proc"), Path("/sys"), Path("/dev"))
 CLOCK_SECONDS = 0.01  # a file's time comes from a clock that is up to one tick behind
 

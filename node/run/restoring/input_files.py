@@ -26,6 +26,10 @@ class InputFiles:
             self.version = str(stored["version"])
             self._signatures = dict(stored["files"])
 
+    @property
+    def paths(self) -> list[str]:
+        return list(self._signatures)
+
     def are_intact(self, version: str) -> bool:
         """Whether the directory has this version, and none of its files has changed since."""
         if version != self.version or not self._signatures:

@@ -1,7 +1,7 @@
 """The process that brings one input's version into its directory. `inputs` starts it, and reads its result as JSON.
 
 Local files that the version lacks stay, unless an earlier version brought them. Those and all files that differ from
-the version are moved to `.spore-aside`.
+the version are moved to the private directory.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ import fcntl
 import filecmp
 import json
 import os
+import re
 import signal
 import socket
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -25,12 +27,17 @@ from node.restore.artifacts import save_snapshot
 from node.restore.publication import Aside, private_folder, writable
 from node.restore.selection import Selection
 from node.run.restoring.input_files import InputFiles
+from node.run.restoring.tidying import tidy_top_level
+from node.watch.attempts import files_in
+from node.watch.checkpoints import NEVER_FINISHED
 from node.workflows.get.download import fetch
 from protocol.errors import Code, code_of
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import Listing, joined
 
 RETRY_SECONDS = 0.5
+ABANDONED_SECONDS = 600.0  # a download that was written to since may belong to another host on a shared disk
+_UNFINISHED = re.compile(rf".*?{NEVER_FINISHED}(?=/|$)")
 UNREACHABLE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN)
 
 
@@ -102,6 +109,7 @@ def _provide_input(request: _Request) -> None:
         files = InputFiles(Path(request.state), request.folder)
         if not files.are_intact(version):
             _update_to_version(request, files, version)
+        _tidy(request, files)
     fcntl.flock(request.lock, fcntl.LOCK_SH)
     if InputFiles(Path(request.state), request.folder).version != version:
         message = f"another run uses {request.folder} for another version; wait for it, or name another directory"
@@ -117,9 +125,27 @@ def _update_to_version(request: _Request, files: InputFiles, version: str) -> No
     paths = _download_with_retries(request, files, aside)
     outdated = [path for path in files.left_over(paths) if not request.is_spared(path, is_folder=False)]
     aside.move(outdated)
-    if aside.paths:
-        request.notes.append(f"moved local files that are not of this version to {aside.directory}")
     files.finish(version, paths)
+
+
+def _tidy(request: _Request, files: InputFiles) -> None:
+    """Move the set-aside files and the version's unfinished checkpoints out of the directory."""
+    folder = Path(request.folder)
+    unfinished = {path: match[0] for path in files.paths if (match := _UNFINISHED.match(path))}
+    if unfinished and request.type != "file":
+        Aside(request.folder).move(unfinished.values())
+        files.finish(files.version, [path for path in files.paths if path not in unfinished])
+    for work in folder.glob(f"{RESTORING}-{'[0-9a-f]' * 8}"):
+        with suppress(OSError):
+            _discard_if_abandoned(str(work))
+    tidy_top_level(folder, Path(request.data), list(map(Path, request.spared)), request.notes.append)
+
+
+def _discard_if_abandoned(work: str) -> None:
+    """Delete the interrupted download of another node, such as an earlier container with the same volume."""
+    statuses = [os.lstat(work), *files_in(work).values()]
+    if time.time() - max(status.st_ctime for status in statuses) > ABANDONED_SECONDS:
+        _delete_download(work)
 
 
 def _download_with_retries(request: _Request, files: InputFiles, aside: Aside) -> list[str]:
@@ -173,11 +199,7 @@ def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
     only = _Unspared(request, files)
     data = Path(request.data)
     folder = Path(request.folder)
-    done = restore(
-        data, request.name, folder, snapshot=request.version, keep_extra=True, only=only, warn=request.notes.append
-    )
-    if done.set_aside:
-        request.notes.append(f"moved local files that differ from this version to {done.aside}")
+    restore(data, request.name, folder, snapshot=request.version, keep_extra=True, only=only, warn=request.notes.append)
     return only.paths
 
 

@@ -171,6 +171,14 @@ class Inputs:
         self._resources.close()
 
 
+def visible_directories(options: Options, data: Path) -> list[Path]:
+    """Return the directories in which spore keeps no files of its own: the run's, the inputs' and the watched ones."""
+    with Client(data) as client:
+        watched = [Path(row["path"]) for row in client.ask("watches") if row["watched"]]
+    inputs = [Path(os.path.realpath(each.folder or each.name.rpartition("/")[2])) for each in options.inputs]
+    return [*options.given, *inputs, *watched]
+
+
 def _stored_directories(options: Options, agent_root: str) -> list[Path]:
     """Return the directories that an input must not change: the run's, all watched ones, and the agent's own."""
     with Client(options.data) as client:

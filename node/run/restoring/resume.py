@@ -12,11 +12,13 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore, set_aside_torn
 from node.restore.workflow import Restored
+from node.run.restoring.tidying import move_out
 from node.watch.attempts import later_checkpoint
 from node.watch.checkpoints import checkpoints_in
+from node.watch.private_directory import private_directory
 from protocol.errors import Code
 from protocol.scope import SLOW_LISTING
-from storage.snapshots.entries import ASIDE, PUBLISHING
+from storage.snapshots.entries import PUBLISHING
 
 ASK_SECONDS = 3.0  # per request, so that the user soon learns why the start is delayed
 RETRY_SECONDS = 0.5
@@ -31,6 +33,7 @@ class KnownRun:
     state: str  # of the last attempt, or "" for a new run
     absent_nodes: list[str]  # the persistent nodes that are down
     was_written_here: bool  # this node had the last lease, and nobody has rolled the run back since
+    deleted_ms: int = 0  # when `spore rm` last deleted a run of this name; an older agent does not state it
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,7 @@ class Resumption:
         with Client(self.directory) as client:
             while True:
                 response = client.ask("run_state", run=self.name, timeout_seconds=ASK_SECONDS)
-                known = KnownRun(response["state"], response["absent"], response["here"])
+                known = KnownRun(response["state"], response["absent"], response["here"], response.get("deleted_ms", 0))
                 if response["caught_up"]:
                     return known
                 why = SLOW_LISTING if response.get("listing") else "no peer has sent its records"
@@ -145,9 +148,10 @@ class Resumption:
         return []
 
     def report_set_aside(self, paths: list[str]) -> None:
-        """Tell the user which local files a restore has moved out of its way, if any."""
+        """Move the files that a restore has set aside to the private directory, and tell the user."""
         if paths:
-            self.say(f"moved to {self.folder / ASIDE}: {_listed(paths)}")
+            place = move_out(self.folder, private_directory(self.folder, self.directory), self.say)
+            self.say(f"moved to {place}: {_listed(paths)}")
 
     def unavailable_error(self, why: str) -> CommandError:
         """Return the error that ends an attempt whose newest state cannot be restored. It mentions --force."""

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import EXIT_USAGE, CommandError
+from node.restore.publication import move
+from node.watch.private_directory import private_directory
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from protocol.streams.summary import shortened
@@ -111,7 +113,8 @@ def _label(folder: Path, depth: int) -> str:
 class DirectoryLocks:
     """The directories that an attempt has locked. `cleanup` unlocks them. Methods raise CommandError."""
 
-    def __init__(self, cleanup: ExitStack) -> None:
+    def __init__(self, cleanup: ExitStack, data: Path) -> None:
+        self._data = data
         self._cleanup = cleanup
         self._descriptors: dict[Path, int] = {}
         self._removed: Path | None = None  # with `--no-mkdir`, until the command has created it
@@ -124,7 +127,7 @@ class DirectoryLocks:
 
     def remove_until_recreated(self, folder: Path, say: Callable[[str], None]) -> None:
         """Remove a locked directory for a trainer that refuses an existing one, and expect the trainer to create it."""
-        _remove_keeping_files(folder, say)
+        _remove_keeping_files(folder, self._data, say)
         self._removed = folder
 
     def lock_if_recreated(self) -> None:
@@ -198,16 +201,16 @@ def _reopen(folder: Path, descriptor: int) -> bool:
     return True
 
 
-def _remove_keeping_files(folder: Path, say: Callable[[str], None]) -> None:
-    """Remove a directory for `--no-mkdir`. Its files are moved to a new directory beside it. Raises CommandError.
+def _remove_keeping_files(folder: Path, data: Path, say: Callable[[str], None]) -> None:
+    """Remove a directory for `--no-mkdir`. Its files are moved to its private directory. Raises CommandError.
 
     Some trainers refuse an output directory that exists. The files may be the user's, so they are not deleted.
     """
     with usage_errors(writing=folder):
         if names := os.listdir(folder):
-            prefix = time.strftime(f"{folder.name}.spore-aside-%Y%m%d-%H%M%S-")
-            aside = Path(tempfile.mkdtemp(prefix=prefix, dir=folder.parent))
+            private = private_directory(folder, data)
+            aside = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=private)
             for name in names:
-                (folder / name).rename(aside / name)
+                move(f"{folder}/{name}", f"{aside}/{name}")
             say(f"{folder} has no checkpoint, so --no-mkdir moved its files to {aside}")
         folder.rmdir()

@@ -18,9 +18,11 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from node.run.restoring.tidying import tidy_run_directory
 from node.watch import content
 from node.watch.change_reader import ChangeReader, OutOfTime
 from node.watch.checkpoints import checkpoints_in
+from node.watch.private_directory import make_private_directory
 from node.watch.registry import Registration
 from node.watch.scan import OUTDATED
 from node.watch.watch import Watch
@@ -268,10 +270,11 @@ def test_a_run_finds_no_unfinished_directory_among_its_checkpoints(watched: Watc
     watched.restore(tmp_path / "restored by hand")
     for folder in (tmp_path / "new", tmp_path / "restored by hand", watched.top):
         watched.restore(folder, keep_newer=True)
-        assert [path.name for path in folder.glob("checkpoint*")] == ["checkpoint-8"]
-        assert contents(folder / ".checkpoint-9~incomplete") == saved
+        private = make_private_directory(folder, tmp_path / "data")
+        tidy_run_directory(folder, tmp_path / "data", [], print)
+        assert os.listdir(folder) == ["checkpoint-8"]
+        assert [contents(each) for each in private.glob("*/checkpoint-9~incomplete")] == [saved]
     assert not watched.snapshot().pending
-    assert ".checkpoint-9~incomplete/model.safetensors" in watched.paths()
 
 
 def test_a_directory_that_vanished_or_is_being_restored_gets_no_snapshot(watched: Watched, tmp_path: Path) -> None:

@@ -1,0 +1,104 @@
+"""Moves spore's own files out of a run's directory or an input, before the command can list them.
+
+A restore sets files aside inside the directory, which takes only a rename. They go to the private directory afterwards,
+together with the files that `spore restore` and older releases have left.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+
+from node.restore.publication import Aside, move, writable
+from node.restore.workflow import discard_staged
+from node.watch.attempts import files_in
+from node.watch.checkpoints import NEVER_FINISHED
+from node.watch.exclusions import included_below
+from node.watch.private_directory import make_private_directory, private_directory, served_by
+from storage.snapshots.entries import ASIDE
+
+HOST_MARKER = "host-"  # in `.spore-aside`, while the hosts of a job meet; see `node.run.hosts.shared_disk`
+SPACE_FACTOR = 2  # a copy takes at most half of the free space, because the agent needs that disk too
+HOST = ".spore-host"  # release 0.4.0 kept the host's number in this file, and in the snapshots
+
+
+def move_out(folder: Path, private: Path, say: Callable[[str], None]) -> Path:
+    """Move a directory's set-aside files to a private directory, and return where they are now.
+
+    They stay if that fails, as when the private directory is on a smaller disk.
+    """
+    inside = folder / ASIDE
+    try:
+        for entry in _entries(inside):
+            if entry.is_dir() and served_by(entry) is None:
+                _move_into(entry, private)
+    except OSError as error:
+        say(f"warning: the command can see {inside}, which cannot be moved to {private}: {error.strerror or error}")
+        return inside
+    with suppress(OSError), writable(str(folder)):
+        inside.rmdir()
+    return private
+
+
+def tidy_run_directory(folder: Path, data: Path, visible: Collection[Path], say: Callable[[str], None]) -> None:
+    """Clear a restored directory and its subdirectories of spore's files. Raises OSError."""
+    subfolders = []
+    aside = Aside(str(folder))
+    for path, entry in included_below(str(folder)):
+        if path.endswith(NEVER_FINISHED):
+            aside.move([path])
+        elif entry.is_dir(follow_symlinks=False):
+            subfolders.append(folder / path)
+    if aside.paths:
+        place = move_out(folder, private_directory(folder, data), say)
+        say(f"moved to {place}: {', '.join(aside.paths)}")
+    with suppress(OSError):
+        (folder / HOST).unlink()
+    for each in (folder, *subfolders):
+        tidy_top_level(each, data, visible, say)
+
+
+def tidy_top_level(folder: Path, data: Path, visible: Collection[Path], say: Callable[[str], None]) -> None:
+    """Delete a directory's unused downloads, and move its `.spore-aside` out of the `visible` directories."""
+    discard_staged(folder, selections_too=True)
+    if not os.path.lexists(folder / ASIDE):
+        return
+    private = make_private_directory(folder, data, visible)
+    has_files = False
+    for entry in _entries(folder / ASIDE):
+        with suppress(OSError):
+            if (served := served_by(entry)) is not None:  # an earlier run had a subdirectory as its --dir
+                make_private_directory(served, data, visible)
+            elif entry.is_dir():
+                has_files = True
+            elif not entry.name.startswith(HOST_MARKER):  # a record, which the restore has already applied
+                _move_into(entry, private)
+    place = move_out(folder, private, say)
+    if has_files:
+        say(f"the files that were set aside from {folder} are in {place}")
+
+
+def _entries(folder: Path) -> list[Path]:
+    """List a directory. A missing or unreadable one is empty, and so is a symlink, which may lead to a user's files."""
+    with suppress(OSError):
+        if not folder.is_symlink():
+            return sorted(folder.iterdir())
+    return []
+
+
+def _move_into(entry: Path, private: Path) -> None:
+    """Move a path without replacing another. Raises OSError."""
+    if entry.parent == private:
+        raise PermissionError("no parent directory and no data directory is writable")
+    if entry.lstat().st_dev != private.stat().st_dev:
+        size_bytes = sum(status.st_size for status in files_in(str(entry)).values())
+        if SPACE_FACTOR * size_bytes > shutil.disk_usage(private).free:
+            raise OSError("its disk has too little space")
+    target = private / entry.name
+    while os.path.lexists(target):
+        target = target.with_name(f"{target.name}~")
+    with suppress(FileNotFoundError):  # another host that shares an input has moved it
+        move(str(entry), str(target))
