@@ -283,7 +283,8 @@ class _Job:
         """Warn of what may be incomplete, and describe the restore."""
         for path in unfinished:
             self.warn(f"{path} is a checkpoint that was never finished")
-        for path in sorted(filter(listing.get, listing.index.open_files)):
+        open_files = () if self.keep_newer else listing.index.open_files  # a run's command left them so itself
+        for path in sorted(filter(listing.get, open_files)):
             self.warn(f"{path} was copied while it was open for writing, so it may be incomplete")
         if row["partial"]:
             self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")

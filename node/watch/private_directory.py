@@ -18,6 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
+from storage.blobstore.volume_links import WatchedVolume
 from storage.snapshots.entries import ASIDE
 
 LABEL_CHARACTERS_MAX = 60  # of up to four bytes each, in a name of 255 bytes
@@ -70,6 +71,13 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
                 replace_file(place / ".gitignore", b"*\n", mode=0o644)
             return place
     return root / ASIDE
+
+
+def volume_of_run(root: Path, keep_free_bytes: int) -> WatchedVolume:
+    """Say where the agent may create `.spore-held` for a run's directory: in the base of its private directory."""
+    private = private_directory(root, root)  # one in the data directory is of no use: the store's root is tried anyway
+    bases = () if private.is_relative_to(root) else (private.parents[1],)
+    return WatchedVolume(bases, keep_free_bytes, last_parents=(root.parent, root))
 
 
 def served_by(place: Path) -> Path | None:

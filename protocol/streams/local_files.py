@@ -110,11 +110,11 @@ def choose_file(local: Local, directory: Directory, snapshot: Snapshot) -> Choic
 
 def choose_checkpoint(local: Local, directory: Directory, snapshot: Snapshot) -> Choice:
     """Decide about a whole checkpoint."""
+    if is_own(local, directory):  # whatever its number, because a resumed trainer may count from 1 again
+        return Choice.KEEP
     lead = _lead(local.path, snapshot.checkpoints)
     if lead < 0:
         return Choice.SET_ASIDE
-    if is_own(local, directory):
-        return Choice.KEEP
     if local.is_listed or is_abandoned(local, directory, snapshot):
         return Choice.SET_ASIDE
     if not snapshot.checkpoints:

@@ -6,7 +6,8 @@ The first of these that works is used:
 2. A hard link in the root.
 3. On the file's own file system: a copy if the file will be overwritten in place, or else a hard link.
 4. A copy in the root, of any size.
-5. A reference to the user's file, whose deletion then loses the version.
+5. As 3, but inside a run's directory.
+6. A reference to the user's file, whose deletion then loses the version.
 
 A reflink or a copy is made only if the trainer's next save still fits afterwards.
 """
@@ -57,8 +58,9 @@ class OutsideSpool:
             accepted = (
                 self._copy_to_root(file, file.copy_max_bytes)
                 or self._link_to_root(file)
-                or self._hold_on_volume(file)
+                or self._hold_on_volume(file, file.volume.parents)
                 or self._copy_to_root(file, file.stamp.size)
+                or self._hold_on_volume(file, file.volume.last_parents)
                 or self._point_to(file.path, self._hash(file), file.stamp)
             )
         return replace(accepted, place=None)
@@ -69,8 +71,9 @@ class OutsideSpool:
             accepted = (
                 self._hold_if_overwritten(file)
                 or self._link_to_root(file)
-                or self._hold_on_volume(file)
+                or self._hold_on_volume(file, file.volume.parents)
                 or self._copy_to_root(file, file.stamp.size)
+                or self._hold_on_volume(file, file.volume.last_parents)
                 or self._point_to(file.path, self._hash(file), file.stamp)
             )
         return replace(accepted, place=None)
@@ -80,7 +83,7 @@ class OutsideSpool:
         if file.stamp.size != file.copy_max_bytes:
             return None
         in_root = None if _has_room(file) else self._copy_to_root(file, file.stamp.size)
-        return in_root or self._hold_on_volume(file)
+        return in_root or self._hold_on_volume(file, file.volume.parents)
 
     def _copy_to_root(self, file: OutsideFile, copy_max_bytes: int) -> Accepted | None:
         if self.files.stat(self.store.versions).st_dev == file.stamp.device:
@@ -95,9 +98,9 @@ class OutsideSpool:
         link = self.private.link_to_temp(file.path, file.stamp)
         return None if link is None else self.spool.refer(file.fd, str(file.path), file.stamp, link)
 
-    def _hold_on_volume(self, file: OutsideFile) -> Accepted | None:
+    def _hold_on_volume(self, file: OutsideFile, parents: tuple[Path, ...]) -> Accepted | None:
         needs_copy = file.stamp.size == file.copy_max_bytes and _has_room(file)
-        for parent in file.volume.parents:
+        for parent in parents:
             if not _is_on(parent, file.stamp.device):
                 continue
             with self.private.volume_links.new_file(parent) as held:

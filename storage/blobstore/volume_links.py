@@ -43,6 +43,7 @@ class WatchedVolume:
 
     parents: tuple[Path, ...]  # the directories that may get a `.spore-held`, the preferred one first
     keep_free_bytes: int  # no copy is made that leaves less
+    last_parents: tuple[Path, ...] = ()  # a program lists these, so they are used only if the root has no room
 
 
 @dataclass(frozen=True, slots=True)

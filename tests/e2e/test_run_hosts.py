@@ -69,7 +69,7 @@ def resumes_on_empty_disks(hosts: Sequence[Machine], name: str) -> list[Files]:
 def files_of(machine: Machine) -> Files:
     found = (path for path in machine.outputs.rglob("*") if path.is_file())
     named = {str(path.relative_to(machine.outputs)): path for path in found}
-    return {name: path.read_bytes() for name, path in named.items() if ".spore-" not in name}
+    return {name: path.read_bytes() for name, path in named.items() if path.name != ".spore-partial"}
 
 
 def below(folder: str, files: Files) -> Files:

@@ -33,7 +33,7 @@ SNAPSHOT = Snapshot(("step-800.pt", "step-900.pt", "ckpt.pt"), taken_ns=150)
         ("ckpt.pt", DURING, SUPERSEDED, ASIDE),
         ("ckpt.pt", AFTER, NEW, ASIDE),
         ("step-900.pt", AFTER, NEW, ASIDE),
-        ("step-10.pt", DURING, CONTINUING, ASIDE),
+        ("step-10.pt", DURING, CONTINUING, KEEP),
         ("step-10.pt", AFTER, NEW, ASIDE),
         ("step-1000.pt", OLD_COPY, NEW, KEEP),
         ("step-1000.pt", DURING, SUPERSEDED, ASIDE),
