@@ -80,6 +80,14 @@ def volume_of_run(root: Path, keep_free_bytes: int) -> WatchedVolume:
     return WatchedVolume(bases, keep_free_bytes, last_parents=(root.parent, root))
 
 
+def volume_of_hook(folder: Path, data: Path, keep_free_bytes: int) -> WatchedVolume:
+    """Say where the agent may create `.spore-held` for a save that a trainer's hook has made in `folder`."""
+    for each in (folder, *folder.parents):
+        if private_directory(each, data).name != ASIDE:  # it is a run's directory
+            return volume_of_run(each, keep_free_bytes)
+    return WatchedVolume((folder,), keep_free_bytes)
+
+
 def served_by(place: Path) -> Path | None:
     """Return the directory whose private directory is `place`, or None if `place` is something else."""
     with suppress(OSError, ValueError):

@@ -52,7 +52,7 @@ HOST_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "lets a machine keep its checkpoints when it becomes another host",
         "node/run/hosts/plain_checkpoints.py",
-        "if previous != number:",
+        'if previous not in (number, b""):',
         "if False:",
         E2E + "files_of_their_own",
     ),

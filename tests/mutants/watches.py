@@ -35,7 +35,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "overwrites a local file that differs from the snapshot",
         "node/restore/publication.py",
-        '                _move(source, f"{self.directory}/{path}")\n',
+        '                move(source, f"{self.directory}/{path}")\n',
         "                pass\n",
         f"{RESTORES} local_data_is_set_aside",
     ),
