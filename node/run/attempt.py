@@ -240,7 +240,8 @@ class _Attempt:
         held.ownership.require_not_taken_over(options.folder)
         self.outcome = outcome.UNSAFE  # until the flush has succeeded
         deleted = self._deliberately_deleted(ending, observer)
-        why_unsafe = self._flush(ending, deleted)
+        left_out: list[str] = []
+        why_unsafe = self._flush(ending, deleted, left_out)
         observer.finish()  # after the flush, which may have a deadline
         if why_unsafe:
             held.agent.keep_uploading()
@@ -252,7 +253,7 @@ class _Attempt:
             raise CommandError(f"{options.name} failed, because its command did not resume", code=Code.PROGRAM_FAILED)
         self.outcome = outcome.outcome_after_flush(ending)
         has_watch = bool(held.watches.names)
-        say(outcome.closing_message(options, self.outcome.state, observer.coverage, deleted, has_watch))
+        say(outcome.closing_message(options, self.outcome.state, observer.coverage, deleted, has_watch, left_out))
         return self.outcome.exit_code
 
     def _deliberately_deleted(self, ending: Ending, observer: Observer) -> list[Path]:
@@ -264,7 +265,7 @@ class _Attempt:
             return []
         return self._held.locks.deleted()
 
-    def _flush(self, ending: Ending, deleted: list[Path]) -> Reason:
+    def _flush(self, ending: Ending, deleted: list[Path], left_out: list[str]) -> Reason:
         """Wait until the watched directories are durable. Returns NO_REASON, or why the run is not safe.
 
         Ctrl-C and a failure of the agent are reasons too, because the files may then have too few copies.
@@ -275,7 +276,7 @@ class _Attempt:
             return NO_REASON
         lease = held.ownership.leases[0]
         has_other_hosts = held.rendezvous is not None
-        flush = Flush(ending, lease, self._options.flush_seconds, has_other_hosts, held.agent.ask, say)
+        flush = Flush(ending, lease, self._options.flush_seconds, has_other_hosts, held.agent.ask, say, left_out)
         try:
             with held.supervisor.interruptible():
                 if lease.notice is None:  # after a notice, the agent stops on purpose

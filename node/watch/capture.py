@@ -16,11 +16,13 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from node.ingest.checkpoints.containers import State, state_of
+from node.ingest.checkpoints.frameworks import is_temp_file
 from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, may_be_save
 from node.ingest.growth import GrowingLogs, stays_empty
 from node.ingest.sqlite.snapshot import SnapshotError
 from node.watch import content
 from node.watch.access import Access
+from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.databases import Database, Databases
 from node.watch.deferral import CHANGING, CUT_OFF, OPEN, PACED, Deferred
@@ -28,6 +30,7 @@ from node.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
+from node.watch.save_gate import SaveGate
 from node.watch.scan import NO_STAMP, OUTDATED, stamp_of
 from node.watch.settings import Settings
 from protocol.errors import Code, Reason, reason_of
@@ -49,6 +52,7 @@ class Captured(NamedTuple):
     may_be_torn: bool = False  # it was open, so its writer may not have produced a consistent state
     had_writer: bool = False  # it was read while it, or its database, was open for writing
     may_be_unclosed: bool = False  # it was closed recently, and nothing shows that its writer was not killed
+    is_continuous: bool = False  # its program keeps writing it, and needs it as it is
     is_relocated: bool = False  # the listed content, in other parts
     copy_of: str = ""  # for an entry `NAME~incomplete`: the path of the unfinished file
 
@@ -79,6 +83,8 @@ class Capture:
         self.pacing = Pacing()
         self.files = FileStore(access, listing, parts, self.pacing)
         self.databases = Databases(access, listing, parts)
+        self.save_gate = SaveGate(access.root)
+        self.continuous: set[str] = set()  # as `spore run` has recorded them
 
     def begin_update(self, settings: Settings, lost_parts: Collection[int]) -> None:
         """Apply the settings of the next update. No entry that it produces will use one of the lost parts."""
@@ -144,13 +150,20 @@ class Capture:
         if old is not None and self._has_only_new_stamp(fd, old, status):
             index = self._listing.index
             entry = old._replace(stamp=stamp_of(status), mode=stat.S_IMODE(status.st_mode))
-            return Captured(entry, is_incomplete=path in index.incomplete, is_save=path in index.checkpoints)
+            is_continuous = path in index.continuous and self.settings.is_attempt
+            if is_continuous:
+                self.files.pages.learn(fd, entry)
+            return Captured(entry, path in index.incomplete, path in index.checkpoints, is_continuous=is_continuous)
         age_ns = time.time_ns() - status.st_ctime_ns
         # A recent file may be unfinished although it is closed, because its program may have been killed.
         was_written_recently = age_ns < RECENT_NS or self.pacing.is_tracked(path)
         file = SourceFile(fd, path, status, writer_of(fd))
         if self._is_log(file):
             return self._read_log(file, old, age_ns, is_checked)
+        if self._is_continuous(file):
+            self.pacing.begin_copy(path, status.st_size, OPEN if file.has_writer else PACED, self.settings)
+            entry = self.files.store_continuous(file)
+            return Captured(entry, may_be_torn=file.has_writer, had_writer=file.has_writer, is_continuous=True)
         if file.has_writer:
             return self._read_open_file(file, old)
         if is_checked:
@@ -169,6 +182,13 @@ class Capture:
             return False
         is_as_restored = status.st_ctime_ns <= self._restored_ns
         return is_as_restored or self.files.own_links.was_unlinked(old, status)
+
+    def _is_continuous(self, file: SourceFile) -> bool:
+        """Whether a file is recorded as continuous, or was so until its command ended and the record was deleted."""
+        if file.path in self.continuous:
+            return True
+        has_ended = self.settings.is_attempt and not self.settings.is_supervised
+        return has_ended and file.path in self._listing.index.continuous
 
     def _is_log(self, file: SourceFile) -> bool:
         """Whether a file is a log, which is useful at any length: it has a log's name, or is open and grows like one.
@@ -251,13 +271,14 @@ class Capture:
         """
         fd, path, status, _ = file
         was_save = path in self._listing.index.checkpoints
-        has_save_name = may_be_save(path)
+        is_selected = matches(self.settings.checkpoint_globs, path) and not is_temp_file(name_of(path))
+        has_save_name = is_selected or may_be_save(path)
         replaces_finished = self._is_finished_version(self._listing.get(path))
         if not (has_save_name or replaces_finished or path.endswith(".bin")):
             return _UNCHECKED
         was_emptied = was_save and status.st_size == 0
         state = State.EMPTY if was_emptied else state_of(fd, status.st_size, path)
-        is_save = has_save_name and (state is not None or path.endswith(SAVE_ENDINGS))
+        is_save = has_save_name and (is_selected or state is not None or path.endswith(SAVE_ENDINGS))
         if state is None or not state.damage:
             return _FormatCheck(is_save, _Integrity.WHOLE if state is State.WHOLE else _Integrity.UNKNOWN)
         quiet_seconds = max(0.0, time.time() - status.st_mtime)
@@ -284,7 +305,12 @@ class Capture:
 
         With `is_beside`, it is listed as `NAME~incomplete`, so that the database's last closed state stays listed.
         """
-        entry_path = _path_of_copy(path, OPEN) if is_beside else path
+        return self.copy(folder_fd, path, path + NEVER_FINISHED if is_beside else path)
+
+    def copy(self, folder_fd: int, path: str, entry_path: str) -> Captured:
+        """Copy a regular file as it is, to be listed as `entry_path`. Raises the same errors as `read`."""
+        if path_problem(entry_path):
+            raise Deferred(OPEN, 10.0)
         fd = os.open(name_of(path), FILE_FLAGS, dir_fd=folder_fd)
         try:
             status = os.fstat(fd)
@@ -293,7 +319,7 @@ class Capture:
             self._access.check(fd, status)
             file = SourceFile(fd, path, status, writer_of(fd))
             with _deferring():
-                if is_beside:
+                if entry_path != path:
                     return Captured(self.files.store_beside(file, entry_path), had_writer=True, copy_of=path)
                 return Captured(self.files.store(file), had_writer=file.has_writer)
         finally:

@@ -16,12 +16,13 @@ from node.ingest.checkpoints.names import is_log
 from node.watch import file_sets
 from node.watch.access import Access
 from node.watch.capture import Capture, Captured
+from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, inspect, mark_of
-from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
+from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred, failure_of
 from node.watch.file_sets import FileSet, FileState
-from node.watch.paths import name_of, parent_of
+from node.watch.paths import is_within, name_of, parent_of
 from node.watch.readiness import QuietTimes, require_abandoned, require_settled
-from node.watch.scan import Changes, FolderChanges, Scanner, unreadable
+from node.watch.scan import Changes, FolderChanges, Scanner
 from node.watch.settings import Settings
 from node.watch.staging import Batch, BatchCheckpoint, CheckpointState, Staging
 from protocol.errors import Code, Reason
@@ -48,8 +49,20 @@ class ChangeReader:
         self._listing = staging.listing
         self._settings = staging.settings
         self._update = staging.update
+        self._longest_read_seconds = 0.0
+        self._staged_saves: list[str] = []
+        self._read_paths: set[str] = set()  # the single files that were staged
 
-    def _read_or_defer(self, path: str, read: Callable[[], None]) -> None:
+    def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
+        """List the new and changed directories outside checkpoints. This comes first, as entries need their parent."""
+        for folder, found in folders.items():
+            if found.entry is not None and parent_of(folder) in self._listing.folders:
+                self._listing.put(found.entry)
+
+    def finish(self) -> None:
+        """Read the files that must accompany the staged ones, even after the deadline. A plain watch has none."""
+
+    def _read_or_defer(self, path: str, read: Callable[[], None]) -> Deferred | None:
         """Call `read`. If it fails, report `path` as pending, so that one bad path does not hold back the others.
 
         A read that fails again does not count against the deadline. Otherwise a large file that changes during each
@@ -59,23 +72,28 @@ class ChangeReader:
         pause = pacing.pause_of(path, self._settings)
         if pause is not None:
             self._update.defer(path, pause.why, pause.seconds)
-            return
+            return pause
         began = time.monotonic()
-        failure = _failure_of(read)
+        failure = failure_of(read)
+        read_seconds = time.monotonic() - began
         if failure is None:
             pacing.note_read(path)
-            return
-        read_seconds = time.monotonic() - began
+            self._longest_read_seconds = max(self._longest_read_seconds, read_seconds)
+            return None
         other_saves = self._update.checkpoints - self._update.pending.keys() - {path}
         delays_save = self._settings.urgent and bool(other_saves)  # as after a preemption notice
         if pacing.has_failed(path) and not delays_save:
             self._deadline += read_seconds
         pause_seconds = pacing.note_failed_read(path, failure.why, read_seconds)
         self._update.defer(path, failure.why, max(failure.seconds, pause_seconds))
+        return failure
+
+    def _time_limit(self) -> float:
+        return self._deadline
 
     def _check_time(self) -> None:
         """Raise OutOfTime after the deadline or when the watch stops. The batches that were read are listed first."""
-        if self._settings.stop() or time.monotonic() > self._deadline:
+        if self._settings.stop() or time.monotonic() > self._time_limit():
             self._staging.flush()
             raise OutOfTime
 
@@ -115,23 +133,36 @@ class ChangeReader:
             return
         self._check_time()
         folder = Path(self._access.root, path)
-        before = inspect(folder, framework, self._scanner.excluded_in(path))
+        before = inspect(folder, framework, self._unchecked_in(path), matches(self._settings.checkpoint_globs, path))
         changes = self._scan_checkpoint(path)
         has_new_files = any(found.changed for found in changes.folders.values())
-        is_listed_whole = path in self._listing.index.checkpoints
         quiet_seconds = quiet.observe(path, before.mark, before.changed_ns)
-        if before.lacks:
-            require_abandoned(before, quiet_seconds, is_listed_whole, has_new_files, self._settings)
-        else:
-            require_settled(before, quiet_seconds, is_listed_whole, self._settings)
+        before = self._require_ready(path, before, changes, quiet_seconds)
         if has_new_files and not before.is_results:
             self._capture.files.next_save.note_save(before.size_bytes)  # so that disk space stays free for the next one
-        batch = Batch(checkpoint=self._classify(path, before, has_new_files))
+        batch = Batch(checkpoint=self._classify(path, before, has_new_files), pending_as=[path])
         for inside, found in changes.folders.items():
             self._read_checkpoint_folder(inside, found, batch)
-        if mark_of(folder, self._scanner.excluded_in(path)) != before.mark:
+        if mark_of(folder, self._unchecked_in(path)) != before.mark:
             raise Deferred(CHANGING, 0.1)
         self._staging.add(batch)
+        if has_new_files:
+            self._staged_saves.append(path)
+
+    def _unchecked_in(self, top: str) -> set[str]:
+        """Return the paths in a checkpoint that may be open or changing: the excluded and the continuous ones."""
+        continuous = {path.removeprefix(f"{top}/") for path in self._capture.continuous if is_within(path, top)}
+        return self._scanner.excluded_in(top) | continuous
+
+    def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
+        """Raise Deferred unless a checkpoint directory may be read now. Returns the state in which it is listed."""
+        has_new_files = any(found.changed for found in changes.folders.values())
+        is_listed_whole = path in self._listing.index.checkpoints
+        if state.lacks:
+            require_abandoned(state, quiet_seconds, is_listed_whole, has_new_files, self._settings)
+        else:
+            require_settled(state, quiet_seconds, is_listed_whole, self._settings)
+        return state
 
     def _scan_checkpoint(self, path: str) -> Changes:
         """Return all changes in a checkpoint. Raises Deferred if a file was left unclosed, or a path is unreadable.
@@ -186,7 +217,7 @@ class ChangeReader:
         self._check_stop()
         if path in self._staging.unclosed.mtimes_ns:  # `_scan_checkpoint` has found that the save does not need it
             self._update.defer(path, UNCLOSED, 10.0)
-        elif database_stamp or is_log(path):
+        elif database_stamp or is_log(path) or path in self._capture.continuous:
             self._read_or_defer(path, read)
         else:
             read()
@@ -199,47 +230,46 @@ class ChangeReader:
 
         Call it after `read_checkpoints`, because a file that names the newest checkpoint waits for a pending one.
         """
-        pending_checkpoints = self._update.checkpoints & self._update.pending.keys()
-        has_pending_checkpoint = {parent_of(path) for path in pending_checkpoints}
         removed: list[str] = []
         for folder, found in folders.items():
             sets, singles = file_sets.split(found, self._listing.folders.get(folder, ()))
             if singles.changed:
-                self._read_or_defer(
-                    folder, partial(self._read_files, folder, singles, folder in has_pending_checkpoint)
-                )
+                self._read_or_defer(folder, partial(self._read_files, folder, singles))
             for files in sets:
                 self._read_or_defer(joined(folder, files.lock), partial(self._read_set, folder, files))
             removed += [joined(folder, name) for name in singles.removed]
         return removed
 
-    def _read_files(self, folder: str, found: FolderChanges, has_pending_checkpoint: bool) -> None:
+    def _read_files(self, folder: str, found: FolderChanges) -> None:
         """Read the changed files of a directory that is not a checkpoint. Each succeeds or is deferred by itself."""
         self._require_listed(folder)
         with self._access.folder(folder) as fd:
             for name in found.changed:
                 path = joined(folder, name)
                 database_stamp = found.databases.get(name, 0)
-                self._read_or_defer(path, partial(self._read_file, fd, path, database_stamp, has_pending_checkpoint))
+                self._read_or_defer(path, partial(self._read_file, fd, path, database_stamp))
 
-    def _read_file(self, folder_fd: int, path: str, database_stamp: int, has_pending_checkpoint: bool) -> None:
-        """Stage one file as its own batch. Raises Deferred for a file that a killed command left unclosed.
-
-        Beside a pending checkpoint, a symlink or a file such as `latest` is deferred too: it may point to that
-        checkpoint, which the snapshot will not have.
-        """
+    def _read_file(self, folder_fd: int, path: str, database_stamp: int) -> None:
+        """Stage one file as its own batch."""
         self._check_time()
+        self._staging.add(Batch([self._capture_file(folder_fd, path, database_stamp)]))
+        self._read_paths.add(path)
+
+    def _capture_file(self, folder_fd: int, path: str, database_stamp: int = 0) -> Captured:
+        """Read a file outside checkpoint directories. Raises Deferred if a killed command left it unclosed."""
         if path in self._staging.unclosed.mtimes_ns:
             raise Deferred(UNCLOSED, 10.0)
         captured = self._capture.read(folder_fd, path, database_stamp)
-        if has_pending_checkpoint and (captured.entry.type == "l" or name_of(path) in TRACKERS):
-            raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
-        batch = Batch([captured])
-        if captured.is_incomplete:
-            batch.checkpoint = BatchCheckpoint(path, CheckpointState.INCOMPLETE)
-        elif captured.is_save:
-            batch.checkpoint = BatchCheckpoint(path, CheckpointState.WHOLE, captured.entry.mtime_ns or 1)
-        self._staging.add(batch)
+        self._require_no_pending_target(captured)
+        return captured
+
+    def _require_no_pending_target(self, captured: Captured) -> None:
+        """Raise Deferred for a symlink or a file such as `latest` that may point to a pending checkpoint beside it."""
+        path = captured.entry.path
+        if captured.entry.type == "l" or name_of(path) in TRACKERS:
+            pending_checkpoints = self._update.checkpoints & self._update.pending.keys()
+            if parent_of(path) in map(parent_of, pending_checkpoints):
+                raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
 
     # --- databases of several files ---
 
@@ -324,16 +354,3 @@ class ChangeReader:
                             self._staging.add(Batch([Captured(relocated, is_relocated=True)]))
             except OSError:
                 continue
-
-
-def _failure_of(read: Callable[[], None]) -> Deferred | None:
-    """Call `read`, and return why and for how long its path must be deferred, or None if it succeeded."""
-    try:
-        read()
-    except Deferred as deferred:
-        return deferred
-    except (FileNotFoundError, NotADirectoryError):
-        return Deferred(CHANGING, 0.05)  # the next scan sees that it is gone
-    except OSError as error:
-        return Deferred(unreadable(error), 10.0)
-    return None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import re
 from array import array
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -12,13 +14,22 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from node.ingest.checkpoints.containers import state_of
+from node.ingest.checkpoints.containers import State, state_of
 from node.ingest.checkpoints.contents import save_time_ns
 from node.ingest.checkpoints.formats import UNREADABLE, DamagedError, opened
-from node.ingest.checkpoints.frameworks import Checkpoint, Framework, framework_of, will_be_renamed
+from node.ingest.checkpoints.frameworks import (
+    Checkpoint,
+    Framework,
+    IncompleteError,
+    framework_of,
+    whole,
+    will_be_renamed,
+)
 from node.ingest.checkpoints.inspection import examine, has_writer
 from node.ingest.checkpoints.matcher import NAMES_MAX
-from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save
+from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save, mentions_log
+from node.ingest.checkpoints.namesakes import Objection, weigh_objection
+from node.ingest.stability import is_database
 from node.watch.exclusions import OWN_FOLDERS, Scope, included_entries
 from node.watch.paths import name_of, with_parents
 from node.watch.unclosed import UnclosedFiles
@@ -29,6 +40,9 @@ from storage.portable.sqlite_files import SIDECARS
 
 TRACKERS = ("latest", "latest_checkpointed_iteration.txt")  # name the newest checkpoint beside them
 NEVER_FINISHED = f"~{INCOMPLETE}"  # `spore restore` appends this to the name of such a checkpoint
+TEXT_BYTES_MAX = 1 << 20  # of a file that is parsed as JSON
+LEVELDB_FILE = re.compile(r"LOCK|CURRENT|IDENTITY|(?:MANIFEST|OPTIONS)-\d+|\d+\.(?:sst|ldb|log|blob)")
+SELECTED = Framework("a trainer", (whole,))  # for a directory that only `--checkpoints` names
 
 _Stamps = dict[str, tuple[int, int, int]]  # the inode, size and mtime of each path
 
@@ -55,6 +69,8 @@ class Inspection:
     is_results: bool  # it has the samples or scores of a step, from which no trainer resumes
     is_empty: bool
     size_bytes: int
+    is_unconfirmed: bool  # it lacks only the files of a framework that nothing but its name suggests
+    has_optimizer: bool  # frameworks pause before they write this file, and finish right after it
 
 
 def is_cut_off(path: Path) -> bool:
@@ -68,6 +84,41 @@ def is_cut_off(path: Path) -> bool:
     except DamagedError:
         return False
     return state is not None and bool(state.damage)
+
+
+def is_usable_without_close(root: str, path: str) -> bool:
+    """Whether a file is valid after its writer's kill: its format proves it whole, or it is a database or a log.
+
+    Such a file is not recorded as unclosed, so that a kill does not cost its newest content.
+    """
+    folder, _, name = path.rpartition("/")
+    if LEVELDB_FILE.fullmatch(name) and Path(root, folder, "CURRENT").exists():  # RocksDB recovers from a crash
+        return True
+    try:
+        with opened(Path(root, path)) as file:
+            size = os.fstat(file.fileno()).st_size
+            container_state = state_of(file.fileno(), size, path)
+            if container_state is not None:
+                return container_state is State.WHOLE
+            if is_database(file.fileno()):
+                return True
+            start = file.read(TEXT_BYTES_MAX)
+    except DamagedError:
+        return True  # it was deleted or renamed
+    is_text_log = mentions_log(name) and b"\0" not in start
+    if is_text_log or _is_json(start):
+        return True
+    first_line, newline, _ = start.partition(b"\n")
+    is_text = b"\0" not in start  # binary weights may follow a line of hyperparameters
+    return is_text and bool(newline) and _is_json(first_line)  # one row per line
+
+
+def _is_json(content: bytes) -> bool:
+    """Whether some bytes are a complete JSON object or array. A number does not count, as it may be cut off."""
+    try:
+        return isinstance(json.loads(content), dict | list)
+    except (ValueError, RecursionError):
+        return False
 
 
 def framework_at(root: str, folder: str) -> Framework | None:
@@ -100,13 +151,16 @@ def framework_with(folder: str, names: list[str]) -> Framework | None:
     return None if is_model_among_outputs else framework
 
 
-def inspect(folder: Path, framework: Framework, excluded: Collection[str] = ()) -> Inspection:
+def inspect(
+    folder: Path, framework: Framework, excluded: Collection[str] = (), is_selected: bool = False
+) -> Inspection:
     """Check whether a checkpoint directory is whole. Raises OSError, also if an unreadable file leaves that open.
 
     A watch decides by the result whether to store the checkpoint yet, and `spore run` whether to resume from it.
 
     A watch passes `excluded`, the paths in the directory that it does not store. They may be open or changing. The
     framework's rules still apply to them, because a restore would leave a cut-off one for the trainer to load.
+    `is_selected` says that `--checkpoints` names the directory.
     """
     tree = _tree_of(folder)
     all_stamps = _stamps(folder, tree)
@@ -116,18 +170,36 @@ def inspect(folder: Path, framework: Framework, excluded: Collection[str] = ()) 
     lacks = findings.open_file or findings.lacks
     if lacks.endswith(UNREADABLE):
         raise PermissionError(errno.EACCES, f"{lacks.removesuffix(UNREADABLE)}is not readable")
+    objection = Objection.CONFIRMED
+    if findings.lacks and framework.rules and _has_intact_files(checkpoint):
+        objection = weigh_objection(checkpoint, is_selected)
+    if objection is Objection.OVERRULED:
+        lacks = ""
     newest_ns = max((mtime_ns for _, _, mtime_ns in stamps.values()), default=0)
     return Inspection(
         lacks=lacks if framework.rules else "its name is temporary",  # see `framework_at`
         has_writer=bool(findings.open_file),
-        marked=findings.marked,
+        marked=findings.marked and not findings.lacks,
         mark=hash(tuple(stamps.items())),
         saved_ns=save_time_ns(tree),
         changed_ns=max(newest_ns, folder.lstat().st_mtime_ns),
-        is_results=findings.is_results,
+        is_results=findings.is_results and not is_selected,
         is_empty=not checkpoint.folders,
         size_bytes=sum(size for _, size, _ in all_stamps.values()),
+        is_unconfirmed=objection is Objection.UNCONFIRMED,
+        has_optimizer=any("optim" in name for name in checkpoint.names),
     )
+
+
+def _has_intact_files(checkpoint: Checkpoint) -> bool:
+    """Whether a directory has files, and passes the checks that hold whichever program wrote it."""
+    if not checkpoint.folders:
+        return False
+    try:
+        whole(checkpoint)
+    except IncompleteError:
+        return False
+    return True
 
 
 def _without_excluded(stamps: _Stamps, excluded: Collection[str]) -> _Stamps:
@@ -193,9 +265,9 @@ def _stamps(folder: Path, tree: Tree) -> _Stamps:
 
 def newest_checkpoint(directory: Path) -> Found | None:
     """Return the whole checkpoint in a directory that a run continues from."""
-    whole = {found.path: found for found in checkpoints_in(directory) if found.whole}
-    newest = newest_of({path: found.saved_ns for path, found in whole.items()})
-    return None if newest is None else whole[newest]
+    by_path = {found.path: found for found in checkpoints_in(directory) if found.whole}
+    newest = newest_of({path: found.saved_ns for path, found in by_path.items()})
+    return None if newest is None else by_path[newest]
 
 
 def checkpoints_in(directory: Path) -> list[Found]:
@@ -212,7 +284,8 @@ def checkpoints_in(directory: Path) -> list[Found]:
 def _find_checkpoints(root: str) -> list[Found]:
     """Search a tree for checkpoints, without entering them. Excluded and unreadable directories are skipped.
 
-    A directory of results, such as the samples of a step, is left out because no trainer resumes from it.
+    A directory of results, such as the samples of a step, is left out because no trainer resumes from it. So is an
+    unconfirmed one with an optimizer, which is neither offered to the command nor hidden from it.
     """
     found: list[Found] = []
     stack: list[tuple[str, Scope]] = [("", ())]
@@ -221,7 +294,8 @@ def _find_checkpoints(root: str) -> list[Found]:
         with suppress(OSError):
             if (framework := framework_at(root, folder)) is not None:
                 state = inspect(Path(root, folder), framework)
-                if not state.is_results:
+                may_be_finished = state.is_unconfirmed and state.has_optimizer
+                if not (state.is_results or may_be_finished):
                     saved_ns = state.saved_ns or state.changed_ns
                     found.append(Found(folder, step_of(folder), whole=not state.lacks, saved_ns=saved_ns))
             elif not folder.endswith(NEVER_FINISHED):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from blake3 import blake3
 
@@ -49,8 +49,6 @@ COPIES_MAX = 32  # databases that have a private copy on the agent's disk
 HASHES_MAX = 256  # databases whose page hashes are in memory
 SEEN_MAX = 10_000  # closed databases whose first size and mtime are remembered
 NO_PAUSE = "it can be copied only while its writer pauses; `PRAGMA journal_mode=WAL` on a local disk avoids that"
-
-T = TypeVar("T")
 
 
 class NoPauseError(SnapshotError):
@@ -192,7 +190,7 @@ class Databases:
         copy = self._copies.pop(database.path, None) or self._new_copy(files.path)  # an exception discards it
         outcome = copy.update(urgent, stop)
         if copy.source.size > WHOLE_BYTES_MAX:  # a smaller one is stored whole each time, so its copy is not kept
-            _add_and_evict(self._copies, database.path, copy, COPIES_MAX)
+            deltas.add_and_evict(self._copies, database.path, copy, COPIES_MAX)
         if outcome is Outcome.OUTPACED:
             raise NoPauseError(NO_PAUSE)
         if outcome is Outcome.LOCKED:
@@ -253,7 +251,7 @@ class Databases:
         size = hashes.size
         if size > WHOLE_BYTES_MAX:
             kept = [hashes] if old_hashes is None else [hashes, old_hashes]
-            _add_and_evict(self._hashes, entry.path, kept, HASHES_MAX)
+            deltas.add_and_evict(self._hashes, entry.path, kept, HASHES_MAX)
         extents: tuple[Extent, ...]
         if old is not None and (old.text, old.size) == (hashes.text, size):
             extents = old.extents
@@ -292,11 +290,3 @@ def _wait_until_commits_show(files: DatabaseFiles, last_write_ns: int) -> bool:
     with suppress(FileNotFoundError, PermissionError), open(files.open("-shm"), "rb") as index:
         return not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)
     return True
-
-
-def _add_and_evict(kept: dict[str, T], path: str, value: T, count_max: int) -> None:
-    """Add a value, and forget the one that was added longest ago if there are too many."""
-    kept.pop(path, None)
-    kept[path] = value
-    if len(kept) > count_max:
-        del kept[next(iter(kept))]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from node.watch.scan import unreadable
 from protocol.errors import Code, Reason
 
 OPEN = Reason(Code.FILE_IN_USE, "is open for writing")
@@ -20,3 +23,16 @@ class Deferred(Exception):
         super().__init__(why)
         self.why = why
         self.seconds = seconds
+
+
+def failure_of(read: Callable[[], None]) -> Deferred | None:
+    """Call `read`, and return why and for how long its path must be deferred, or None if it succeeded."""
+    try:
+        read()
+    except Deferred as deferred:
+        return deferred
+    except (FileNotFoundError, NotADirectoryError):
+        return Deferred(CHANGING, 0.05)  # the next scan sees that it is gone
+    except OSError as error:
+        return Deferred(unreadable(error), 10.0)
+    return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, groupby
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from blake3 import blake3
 
@@ -25,6 +25,8 @@ GROWTH_MAX = 8  # times that many pages, before a file that grows is stored whol
 EXTENTS_MAX = 2048  # about 40 KiB in the index of each snapshot
 PARTS_MAX = 24  # that a restore of one file has to read
 NEW = -1  # in place of a part's number: the range is to be stored, and the offset is that in the file
+
+T = TypeVar("T")
 
 
 class Hashes(NamedTuple):
@@ -73,14 +75,14 @@ def plan(old: Sequence[Extent], before: Hashes, after: Hashes, part_bytes: Mappi
     if before.page_bytes != after.page_bytes:
         return [(NEW, 0, after.size)]
     extents = list(_reuse_unchanged(old, _unchanged_ranges(before, after), after.size))
-    kept_parts = _parts_worth_keeping(extents, part_bytes)
+    kept_parts = parts_worth_keeping(extents, part_bytes)
     extents = _merge_new(extents, [number not in kept_parts for number, _, _ in extents])
     if len(extents) > EXTENTS_MAX:
-        extents = _merge_new(extents, _mark_shortest(extents))
+        extents = _merge_new(extents, mark_shortest(extents))
     return extents
 
 
-def _parts_worth_keeping(extents: Sequence[Extent], part_bytes: Mapping[int, int]) -> set[int]:
+def parts_worth_keeping(extents: Sequence[Extent], part_bytes: Mapping[int, int]) -> set[int]:
     """Return the parts of which the extents still use at least half. If those are too many, only the most used ones.
 
     The used ranges of the other parts are stored again. That frees their replaced bytes, and bounds the number of parts
@@ -158,7 +160,7 @@ def _reuse_unchanged(old: Sequence[Extent], unchanged: Iterator[tuple[int, int]]
                 old_start = old_end
 
 
-def _mark_shortest(extents: Sequence[Extent]) -> list[bool]:
+def mark_shortest(extents: Sequence[Extent]) -> list[bool]:
     """Return for each extent whether it is to be stored: the NEW ones, and the shortest of the others.
 
     Enough are marked that merging them leaves three quarters of EXTENTS_MAX, which allows some further changes.
@@ -192,3 +194,11 @@ def _merge_new(extents: Sequence[Extent], is_new: Sequence[bool]) -> list[Extent
             merged += series
         at += series_bytes
     return merged
+
+
+def add_and_evict(kept: dict[str, T], path: str, value: T, count_max: int) -> None:
+    """Add a value, and forget the one that was added longest ago if there are too many."""
+    kept.pop(path, None)
+    kept[path] = value
+    if len(kept) > count_max:
+        del kept[next(iter(kept))]

@@ -7,13 +7,12 @@ These are the directories of RocksDB and LevelDB, and a file with its `.wal`, as
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Collection, Container
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from node.watch.checkpoints import NEVER_FINISHED
+from node.watch.checkpoints import LEVELDB_FILE, NEVER_FINISHED
 from node.watch.scan import FolderChanges
 from storage.blobstore.leases import OpenState, writer_of
 from storage.portable.no_follow import FILE_FLAGS
@@ -21,8 +20,6 @@ from storage.portable.no_follow import FILE_FLAGS
 LOCK = "LOCK"
 CURRENT = "CURRENT"
 WAL = ".wal"
-
-_LEVELDB_FILE = re.compile(r"LOCK|CURRENT|IDENTITY|(?:MANIFEST|OPTIONS)-\d+|\d+\.(?:sst|ldb|log|blob)")
 
 
 class FileState(NamedTuple):
@@ -41,7 +38,7 @@ class FileSet:
         """Whether a name is one of the files, or that of a copy of one."""
         name = name.removesuffix(NEVER_FINISHED)
         if self.lock == LOCK:
-            return _LEVELDB_FILE.fullmatch(name) is not None
+            return LEVELDB_FILE.fullmatch(name) is not None
         return name in (self.lock, self.lock + WAL)
 
     def among(self, names: Collection[str]) -> list[str]:

@@ -17,6 +17,8 @@ from node.ingest.sqlite.snapshot import TICK_NS
 from node.watch import content
 from node.watch.access import Access
 from node.watch.content import Content
+from node.watch.continuous import ContinuousFiles
+from node.watch.databases import WHOLE_BYTES_MAX
 from node.watch.next_save import NextSave
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
@@ -95,6 +97,7 @@ class FileStore:
         self.lost: Collection[int] = ()  # parts that no new entry may use
         self.next_save = NextSave()
         self.own_links = OwnLinks()
+        self.pages = ContinuousFiles(listing, parts)
 
     def reusable_entry(self, path: str) -> Entry | None:
         """Return a file's listed entry, if a new entry may share its content. That excludes content in a lost part."""
@@ -121,6 +124,22 @@ class FileStore:
     def store(self, file: SourceFile, may_grow: bool = False) -> Entry:
         """Store a file under its own path. With `may_grow`, a program may append to it during the read."""
         return self._store(file, file.path, self.reusable_entry(file.path), may_grow)
+
+    def store_continuous(self, file: SourceFile) -> Entry:
+        """Store a file as it is, whatever its program writes meanwhile. Only a file at rest gets a stamp."""
+        fd, path, status, _ = file
+        age_ns = time.time_ns() - status.st_ctime_ns
+        is_at_rest = file.writer is OpenState.NONE and age_ns > TICK_NS and not _may_hide_next_write(status, age_ns)
+        old = self.reusable_entry(path)
+        if status.st_size > WHOLE_BYTES_MAX:
+            text, extents = self.pages.store(fd, path, status, old)
+        elif old is not None and old.size == status.st_size and content.has_content(fd, old):
+            text, extents = old.text, old.extents
+        else:
+            ranges = content.data_ranges(fd, status)
+            text, extents = content.store(self._parts, fd, path, status.st_mode, ranges, status.st_size)
+        stamp = stamp_of(status) if is_at_rest else NO_STAMP
+        return Entry(path, stamp, "f", stat.S_IMODE(status.st_mode), status.st_mtime_ns, text, extents)
 
     def _store(self, file: SourceFile, entry_path: str, old: Entry | None, may_grow: bool) -> Entry:
         """Store a file's content, and return its entry. Raises FileChangingError if it changed during the read.

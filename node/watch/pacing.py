@@ -58,6 +58,11 @@ class Pacing:
             raise Deferred(why, due_at - now)
         self.next_copy_at[path] = now + max(settings.live_seconds, size_bytes / BYTES_PER_SECOND)
 
+    def make_due(self, path: str) -> None:
+        """Allow the next copy of a file at once."""
+        self.next_copy_at[path] = time.monotonic()
+        self._failed_reads.pop(path, None)
+
     def has_failed(self, path: str) -> bool:
         """Whether the last read of a file or checkpoint failed."""
         return path in self._failed_reads

@@ -20,3 +20,4 @@ class Settings:
     incomplete_seconds: float = INCOMPLETE_SECONDS  # then a checkpoint that seems incomplete is stored as it is
     is_supervised: bool = False  # `spore run` is running a command in the directory, and records unclosed files
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
+    is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs

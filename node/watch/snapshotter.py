@@ -17,7 +17,8 @@ from node.ingest.checkpoints.names import may_be_save
 from node.watch.access import Access
 from node.watch.capture import Capture
 from node.watch.change_reader import ChangeReader, OutOfTime, StoreShare
-from node.watch.checkpoints import framework_at
+from node.watch.checkpoint_globs import matches
+from node.watch.checkpoints import SELECTED, framework_at
 from node.watch.deferral import QUEUED, UNCLOSED
 from node.watch.former_checkpoints import FormerCheckpoints
 from node.watch.lost_parts import LostParts
@@ -27,6 +28,8 @@ from node.watch.readiness import QuietTimes
 from node.watch.rechecks import Rechecks
 from node.watch.removals import Removals
 from node.watch.root import Root
+from node.watch.run_reader import RunReader
+from node.watch.save_names import resembles_save
 from node.watch.scan import NO_STAMP, Changes, FolderChanges, Hints, Scanner
 from node.watch.settings import Settings
 from node.watch.staging import OutsideLinks, Staging, UnfinishedCopies
@@ -51,7 +54,7 @@ class _Work(NamedTuple):
     checkpoints: dict[str, Framework]  # the outermost checkpoint directories that have changes
     folders: dict[str, FolderChanges]  # the changes outside them
 
-    def may_have_save(self) -> bool:
+    def may_have_save(self, settings: Settings) -> bool:
         """Whether a checkpoint directory has changed, or a file that is named like a save.
 
         Above the rate limit for snapshots, an update reads its changes only if this is true. A new save is thus
@@ -59,8 +62,10 @@ class _Work(NamedTuple):
         """
         if self.checkpoints:
             return True
+        is_named_like_one = resembles_save if settings.is_attempt else may_be_save
         for folder, found in self.folders.items():
-            if any(may_be_save(joined(folder, name)) for name in found.changed):
+            paths = (joined(folder, name) for name in found.changed)
+            if any(is_named_like_one(path) or matches(settings.checkpoint_globs, path) for path in paths):
                 return True
         return False
 
@@ -143,7 +148,7 @@ class Snapshotter:
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         update.checkpoints.update(work.checkpoints)
-        if only_for_checkpoints and not work.may_have_save():
+        if only_for_checkpoints and not work.may_have_save(settings):
             self._defer_all(work, QUEUED)
             return unclosed
         staging = Staging(
@@ -178,8 +183,10 @@ class Snapshotter:
         outdated_folders = self.rechecks.mark_outdated(is_full, settings.urgent, settings.stop)
         update.opened |= self.rechecks.opened  # so that these reads do not count as the command's
         began = time.monotonic()
-        changes = self.scanner.scan({**dict.fromkeys(outdated_folders, False), **hints})
+        continuous_folders = map(parent_of, self.capture.continuous)  # writing to an open file causes no event
+        changes = self.scanner.scan({**dict.fromkeys((*outdated_folders, *continuous_folders), False), **hints})
         unclosed = UnclosedFiles.read(self._access.root)
+        self.capture.continuous = unclosed.continuous() if settings.is_attempt else set()
         self._unfinished_copies.keep_listed(changes)
         update.scan_seconds = time.monotonic() - began
         for path, why in changes.unreadable.items():
@@ -193,6 +200,8 @@ class Snapshotter:
         for folder, found in changes.folders.items():
             for candidate in ("", *with_parents(folder)):
                 framework = framework_of(candidate)
+                if framework is None and candidate and matches(self.capture.settings.checkpoint_globs, candidate):
+                    framework = SELECTED
                 if framework is not None:
                     work.checkpoints[candidate] = framework
                     break
@@ -205,12 +214,17 @@ class Snapshotter:
 
         An update that is cut short therefore removes no file whose replacement it has not read.
         """
-        reader = ChangeReader(self._access, self.scanner, self.capture, staging, deadline)
-        for folder, found in work.folders.items():
-            if found.entry is not None and parent_of(folder) in self.listing.folders:
-                self.listing.put(found.entry)
-        reader.read_checkpoints(work.checkpoints, self._quiet, self.store_share)
-        removed = reader.read_folders(work.folders)
+        reader_type = RunReader if staging.settings.is_attempt else ChangeReader
+        reader = reader_type(self._access, self.scanner, self.capture, staging, deadline)
+        reader.list_folders(work.folders)
+        try:
+            reader.read_checkpoints(work.checkpoints, self._quiet, self.store_share)
+            removed = reader.read_folders(work.folders)
+        except OutOfTime:
+            reader.finish()
+            staging.flush()
+            raise
+        reader.finish()
         staging.flush()
         self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)
         self.outside_links.forget_unlisted(self.listing)
@@ -265,6 +279,7 @@ class Snapshotter:
         index.checkpoints = _most_recent(listed_checkpoints)
         index.incomplete = set(self._listed(index.incomplete))
         index.open_files = set(self._listed(index.open_files))
+        index.continuous = set(self._listed(index.continuous))
         if not self._update.trouble:
             self._update.trouble = self.root.trouble(status)  # a restore may have begun meanwhile
         if not self._update.trouble:
@@ -279,6 +294,8 @@ class Snapshotter:
         index = self.listing.index
         for path, mtime_ns in unclosed.mtimes_ns.items():
             entry = self.listing.get(path)
+            if path in index.continuous or path in self.listing.folders:
+                continue
             if entry is None or (entry.stamp != NO_STAMP and entry.mtime_ns != clamp_time_ns(mtime_ns)):
                 continue
             self._update.defer(path, UNCLOSED, 10.0)

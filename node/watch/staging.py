@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
@@ -34,7 +35,7 @@ class CheckpointState(Enum):
 
 
 class BatchCheckpoint(NamedTuple):
-    """The checkpoint file or directory that a batch consists of."""
+    """The checkpoint file or directory that a batch has."""
 
     path: str
     state: CheckpointState
@@ -47,7 +48,8 @@ class Batch:
 
     captured: list[Captured] = field(default_factory=list)
     removed: list[str] = field(default_factory=list)
-    checkpoint: BatchCheckpoint | None = None
+    checkpoint: BatchCheckpoint | None = None  # a directory; without one, each file may be a checkpoint
+    pending_as: Sequence[str] = ()  # the paths to report if it is not applied, instead of the unclosed file
     read_at: float | None = None  # the monotonic time, if `spore run` may yet record one of its files as unclosed
 
 
@@ -76,7 +78,7 @@ class UnfinishedCopies:
             folder, _, name = path.rpartition("/")
             found = changes.folders.get(folder)
             is_copy_listed = self._listing.get(path + NEVER_FINISHED) is not None
-            is_obsolete = found is not None and name not in found.changed
+            is_obsolete = found is not None and name not in found.changed and path not in changes.folders
             if is_obsolete or not is_copy_listed:
                 self._originals.discard(path)
             elif found is not None:
@@ -154,8 +156,8 @@ class Staging:
             if unclosed_file is None:
                 self._apply(batch)
             else:
-                path = unclosed_file if batch.checkpoint is None else batch.checkpoint.path
-                self.update.defer(path, UNCLOSED, 0.1)
+                for path in batch.pending_as or [unclosed_file]:
+                    self.update.defer(path, UNCLOSED, 0.1)
 
     def _unclosed_file_in(self, batch: Batch) -> str | None:
         """Return a file of a batch that `spore run` has recorded as unclosed since it was read, or None.
@@ -176,11 +178,13 @@ class Staging:
         """
         for path in batch.removed:
             self.listing.remove(path)
-        checkpoint = batch.checkpoint
         for captured in batch.captured:
-            self._put(captured, is_checkpoint=checkpoint is not None and captured.entry.path == checkpoint.path)
-        if checkpoint is not None:
-            self._record_checkpoint(checkpoint)
+            own = _as_checkpoint(captured) if batch.checkpoint is None else None
+            self._put(captured, is_checkpoint=own is not None)
+            if own is not None:
+                self._record_checkpoint(own)
+        if batch.checkpoint is not None:
+            self._record_checkpoint(batch.checkpoint)
 
     def _put(self, captured: Captured, is_checkpoint: bool) -> None:
         """List one entry. A copy that may be torn stays pending, so the directory does not count as protected.
@@ -192,6 +196,9 @@ class Staging:
         self.listing.put(entry)
         if not captured.is_relocated:
             self._record_writer(entry.path, captured.had_writer)
+            index.continuous.discard(entry.path)
+        if captured.is_continuous:
+            index.continuous.add(entry.path)
         if captured.may_be_torn:
             self.update.defer(captured.copy_of or entry.path, OPEN, self.settings.live_seconds)
         if entry.type == "l":
@@ -245,3 +252,13 @@ class Staging:
                 if other != path and is_within(other, path) and other in listing.folders:
                     index.incomplete.remove(other)
                     listing.changed = True
+
+
+def _as_checkpoint(captured: Captured) -> BatchCheckpoint | None:
+    """Return how the index records a file that is a checkpoint by itself."""
+    entry = captured.entry
+    if captured.is_incomplete:
+        return BatchCheckpoint(entry.path, CheckpointState.INCOMPLETE)
+    if captured.is_save:
+        return BatchCheckpoint(entry.path, CheckpointState.WHOLE, entry.mtime_ns or 1)
+    return None

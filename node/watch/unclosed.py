@@ -1,17 +1,18 @@
-"""The record of the files that a run's command left unfinished, because it was killed while it had them open.
+"""The record in which `spore run` tells the agent and the next restore how its command has written some files.
 
-`spore run` appends to the record. Snapshots keep the previous version of such a file, and the next attempt sets the
-file aside. The record is stored in the run's directory, so it outlasts both `spore run` and the agent. A line applies
-only until its file is written again.
+Only `spore run` sees the command's processes and the order of their writes. It appends to the record, which outlasts
+both `spore run` and the agent. The last line about a path counts.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import stat
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import StrEnum
 from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, opened
@@ -23,36 +24,54 @@ from storage.snapshots.entries import ASIDE, path_problem
 RECORD = f"{ASIDE}/unclosed.jsonl"
 READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about attempts long past
 NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
+PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
+
+
+class Mark(StrEnum):
+    """The statement of one line. CONTINUOUS lasts as long as the inode, and the others until the next write."""
+
+    UNCLOSED = ""  # it belongs to an interrupted save; release 0.4.0 writes and reads only these lines
+    CONTINUOUS = "continuous"  # the command appends to it, maps it or keeps it open, so each of its states counts
+    ORDINARY = "ordinary"  # revokes an earlier line
+    LAST = "last"  # the command was aborted soon after it wrote this path, so more files may have been due
+    UNWOUND = "unwound"  # likewise, and an exception may have closed it before its end
 
 
 @dataclass(frozen=True, slots=True)
 class UnclosedFiles:
-    """The recorded files that are still as the killed command left them, with their modification times."""
+    """The lines that still apply. `mtimes_ns` has the UNCLOSED paths, and `marks` the others."""
 
-    mtimes_ns: dict[str, int]
+    mtimes_ns: dict[str, int] = field(default_factory=dict)
+    marks: dict[str, Mark] = field(default_factory=dict)
 
     @classmethod
     def read(cls, root: str) -> UnclosedFiles:
-        """Read a directory's record, and keep the files whose inode, size and mtime are still the recorded ones.
+        """Read a directory's record. It is untrusted, so malformed lines are ignored."""
+        found = cls()
+        for path, (mark, recorded) in _last_lines(root).items():
+            with suppress(OSError):
+                signature = _signature(root, path)
+                compared = 1 if mark is Mark.CONTINUOUS else len(signature)
+                if signature[:compared] != recorded[:compared]:
+                    continue
+                if mark is Mark.UNCLOSED:
+                    found.mtimes_ns[path] = signature[-1]
+                else:
+                    found.marks[path] = mark
+        return found
 
-        The record is untrusted, so malformed lines are ignored.
-        """
-        lines: list[bytes] = []
-        with suppress(DamagedError), opened(Path(root, RECORD)) as file:
-            start = max(0, os.fstat(file.fileno()).st_size - READ_BYTES_MAX)
-            lines = os.pread(file.fileno(), READ_BYTES_MAX, start).splitlines()
-        mtimes_ns = {}
-        for line in lines:
-            with suppress(ValueError, TypeError, OSError, RecursionError):
-                path, inode, size, mtime_ns = json.loads(line)
-                is_valid_path = isinstance(path, str) and not path_problem(path)
-                if is_valid_path and _signature(root, path) == [inode, size, mtime_ns]:
-                    mtimes_ns[path] = mtime_ns
-        return cls(mtimes_ns)
+    def continuous(self) -> set[str]:
+        """Return the files that a snapshot copies as they are, with each save."""
+        return {path for path, mark in self.marks.items() if mark is Mark.CONTINUOUS}
 
     def within(self, top: str) -> list[str]:
         """Return the unclosed files at or below a path."""
         return [path for path in self.mtimes_ns if is_within(path, top)]
+
+    def was_aborted_in(self, top: str) -> bool:
+        """Whether the command was aborted while it wrote at or below a path, or just afterwards."""
+        last = (path for path, mark in self.marks.items() if mark in (Mark.LAST, Mark.UNWOUND))
+        return any(is_within(path, top) for path in (*self.mtimes_ns, *last))
 
     def tearing(self, checkpoint: str) -> str:
         """Return an unclosed file that makes a checkpoint incomplete, or "".
@@ -66,21 +85,51 @@ class UnclosedFiles:
         return ""
 
 
-def record_unclosed(root: str, paths: Iterable[str]) -> None:
-    """Add files to a directory's record, whose own directory must exist. Raises OSError.
+def _last_lines(root: str) -> dict[str, tuple[Mark, list[int]]]:
+    """Return the mark and the signature that were recorded last for each path."""
+    lines: list[bytes] = []
+    with suppress(DamagedError), opened(Path(root, RECORD)) as file:
+        start = max(0, os.fstat(file.fileno()).st_size - READ_BYTES_MAX)
+        lines += os.pread(file.fileno(), READ_BYTES_MAX, start).splitlines()
+    last = {}
+    for line in lines:
+        with suppress(ValueError, TypeError, RecursionError):
+            path, inode, size, time_ns, *rest = json.loads(line)
+            if isinstance(path, str) and not path_problem(path):
+                last[path] = (Mark(rest[0]) if rest else Mark.UNCLOSED, [inode, size, time_ns])
+    return last
 
-    `spore run` calls this for the files that its killed command had open, so that none counts as a finished save.
-    """
+
+def record_unclosed(root: str, paths: Iterable[str], mark: Mark = Mark.UNCLOSED) -> None:
+    """Add paths to a directory's record. A failure is ignored, because the checks of the formats still apply."""
     lines = []
     for path in paths:
-        with suppress(FileNotFoundError):
-            lines.append(json.dumps([path, *_signature(root, path)]))
+        with suppress(OSError):
+            fields = [path, *_signature(root, path)]
+            lines.append(json.dumps(fields if mark is Mark.UNCLOSED else [*fields, mark]))
+    if not lines:
+        return
+    record = Path(root, RECORD)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-    with open(os.open(f"{root}/{RECORD}", flags, 0o644), "w") as file:
-        file.write("".join(f"\n{line}" for line in lines))  # the last line of the record may be cut off
+    with suppress(OSError):
+        record.parent.mkdir(exist_ok=True)
+        with open(os.open(record, flags, 0o644), "w") as file:
+            file.write("".join(f"\n{line}" for line in lines))  # the last line of the record may be cut off
+
+
+def delete_record(root: str) -> None:
+    """Delete a directory's record, if it has one."""
+    record = Path(root, RECORD)
+    with suppress(OSError):
+        record.unlink()
+        record.parent.rmdir()
 
 
 def _signature(root: str, path: str) -> list[int]:
-    """Return a file's inode, size and mtime, which tell whether it was written after it was recorded."""
+    """Return the inode, size and time, which tell whether a path was written after it was recorded.
+
+    A restore that repairs a directory resets its mtime, so a directory has its ctime here.
+    """
     status = os.lstat(f"{root}/{path}")
-    return [status.st_ino, status.st_size, status.st_mtime_ns]
+    time_ns = status.st_ctime_ns if stat.S_ISDIR(status.st_mode) else status.st_mtime_ns
+    return [status.st_ino, status.st_size, time_ns]

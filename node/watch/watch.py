@@ -335,6 +335,7 @@ class Watch:
             urgent=bool(requests),
             stop=lambda: self._inbox.is_stopping,
             incomplete_seconds=0.0 if has_succeeded else INCOMPLETE_SECONDS,
+            is_attempt=self.registration.is_attempt,
             is_supervised=self.registration.is_attempt and not has_ended,
             checkpoint_globs=tuple(self.registration.checkpoint_globs),
         )

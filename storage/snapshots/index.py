@@ -31,6 +31,7 @@ class Index:
     checkpoints: dict[str, int] = field(default_factory=dict)  # when each whole checkpoint was saved, in nanoseconds
     incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
     open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
+    continuous: set[str] = field(default_factory=set)  # files of a run whose changed pages are stored
 
     def encode(self) -> bytes:
         fields = {
@@ -46,6 +47,8 @@ class Index:
         }
         if self.open_files:
             fields["open"] = sorted(self.open_files)
+        if self.continuous:
+            fields["continuous"] = sorted(self.continuous)
         return json.dumps(fields, separators=(",", ":")).encode()
 
 
@@ -67,6 +70,7 @@ def parse_index(content: bytes) -> Index:
             dict(fields["checkpoints"].items()),
             set(fields["incomplete"]),
             set(fields.get("open", ())),
+            set(fields.get("continuous", ())),
         )
         if _is_valid(index):
             return index
@@ -84,5 +88,5 @@ def _is_valid(index: Index) -> bool:
         and index.parts.keys() >= {*pages, *index.packs}
         and len(set(pages)) == len(pages)
         and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
-        and all(type(path) is str for path in (*index.incomplete, *index.open_files))
+        and all(type(path) is str for path in (*index.incomplete, *index.open_files, *index.continuous))
     )

@@ -52,6 +52,17 @@ def may_be_save(path: str) -> bool:
     return bool(_PROGRESS.search(name) or (is_general and _SAVE_FOLDER.search(path)))
 
 
+def mentions_data(path: str) -> bool:
+    """Whether a name has a word such as `samples` or `game`."""
+    return _DATA.search(path.rpartition("/")[2].lower()) is not None
+
+
+def mentions_state(path: str) -> bool:
+    """Whether a name has a word for a model or for its progress, such as `weights` or `latest`."""
+    name = path.rpartition("/")[2].lower()
+    return bool(_MODEL.search(name) or _PROGRESS.search(name))
+
+
 def is_log(path: str) -> bool:
     """Whether a file is useful while its program still appends to it."""
     return path.endswith(LOG_ENDINGS) or stays_open(path)

@@ -3,42 +3,39 @@
 The kernel closes a killed process's files, and reports that like any other close. `KillMonitor` therefore checks at
 each close whether the file's writer is dying from a signal. The check follows the close by about a millisecond, so a
 file that was closed just before a kill may count as unclosed too. That errs toward the previous version.
+
+It also records the continuous files (see `written_files`), and the last writes of a command that was aborted.
 """
 
 from __future__ import annotations
 
-import json
+import math
 import os
 import select
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV
+from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
 
-from node.ingest.checkpoints.containers import State, state_of
-from node.ingest.checkpoints.formats import DamagedError, opened
-from node.ingest.checkpoints.names import is_log, mentions_log
-from node.ingest.stability import is_database
-from node.restore.publication import private_folder
-from node.run.command.processes import ProcessTree, exit_status, files_written_by
+from node.ingest.checkpoints.names import is_log
+from node.run.command.processes import FileUse, ProcessTree, exit_status, files_written_by
 from node.run.command.save_activity import SaveActivity
-from node.run.command.writes import WriteEvents
-from node.watch.checkpoints import is_cut_off
-from node.watch.file_sets import LOCK, FileSet
-from node.watch.unclosed import RECORD, UnclosedFiles, record_unclosed
+from node.run.command.writes import Event, WriteEvents
+from node.run.command.written_files import Write, WrittenFiles
+from node.watch.checkpoints import is_cut_off, is_usable_without_close
+from node.watch.save_names import is_report
+from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles, delete_record, record_unclosed
 from storage.portable.sqlite_files import SIDECARS
-from storage.snapshots.entries import ASIDE
 
 ABRUPT = frozenset({SIGKILL, SIGSEGV, SIGBUS, SIGABRT, SIGILL, SIGFPE})  # no handler finishes a save after these
 PROCESSES_MAX = 256  # each needs a descriptor; the topmost ones include the ranks
-FILES_MAX = 1_000  # open or recently closed files that are remembered
 SURVEY_SECONDS_MIN = 0.05  # between two readings of /proc
 PAUSE_SECONDS_MIN = 0.001  # between two readings of the events
 IDLE_FACTOR = 20  # either reading takes at most a twentieth of one core
-RELAY_SECONDS = 0.1  # a shell exits this soon after its command was killed
-TEXT_BYTES_MAX = 1 << 20  # of a file that is parsed as JSON
+SURVEY_SECONDS_MAX = 10.0  # a file can be opened and mapped without any event
+EXCEPTION_CODES = (1, 101)  # of an uncaught exception in most languages, and of a panic in Rust
 NO_STATE = (*SIDECARS, ".lock", ".pid")  # endings of files that stay open by design
 
 
@@ -52,88 +49,23 @@ class _CommandProcess:
     status: int | None = None  # its wait status, once it is exiting
 
 
-@dataclass(slots=True)
-class _Write:
-    """A file that is being written."""
-
-    writers: set[int] = field(default_factory=set)  # empty until a survey finds it open
-    is_surveyed: bool = False
-    is_appended: bool = False  # like a log
-    was_signalled: bool = False  # it was open when the command was asked to stop
-
-
-class _WrittenFiles:
-    """Follows which files are being written, and which were closed, from the events of one directory."""
-
-    def __init__(self, root: str) -> None:
-        self.open: dict[str, _Write] = {}
-        self.closed_ns: dict[str, int] = {}  # when each file was last closed, oldest first
-        self._last_closed: list[str] = []  # no file was written after these were closed
-        self._root = root
-        self._started_ns = time.time_ns()
-
-    def record_write(self, path: str, suspects: dict[str, _Write]) -> None:
-        """Note a write, and remove from `suspects` the closes that it proves deliberate.
-
-        A writer that went on to the next file had closed the earlier ones itself. If the writer of an earlier file is
-        known, that process is checked instead. A suspect is a closed file that will be recorded as cut off if its
-        writer turns out to be dying from a signal.
-        """
-        self.open.setdefault(path, _Write())
-        for earlier in self._last_closed:
-            if earlier in suspects and not suspects[earlier].writers:
-                del suspects[earlier]
-        self._last_closed = []
-        suspects.pop(path, None)
-
-    def record_close(self, path: str, suspects: dict[str, _Write]) -> None:
-        """Note a close, and add it to `suspects` if a kill would have cut the file off. Appending is harmless.
-
-        The kernel reports the close of a killed process like any other, so the monitor must then check whether each
-        suspect's writer is dying.
-        """
-        write = self.open.pop(path, None)
-        if write is None and self._was_written_unnoticed(path):
-            write = _Write()
-        self.closed_ns.pop(path, None)  # so that it moves to the end
-        self.closed_ns[path] = time.time_ns()
-        if write is not None and not write.is_appended:
-            suspects[path] = write
-            self._last_closed = [*self._last_closed[-FILES_MAX:], path]
-
-    def _was_written_unnoticed(self, path: str) -> bool:
-        """Whether a file was written without an event: through a memory map, or before its directory was watched."""
-        with suppress(OSError):
-            return os.lstat(f"{self._root}/{path}").st_mtime_ns > self.closed_ns.get(path, self._started_ns)
-        return False
-
-    def closed_just_now(self) -> list[str]:
-        """Return the files that were closed a moment ago with no write after them, as a kill would leave them."""
-        since_ns = time.time_ns() - RELAY_SECONDS * 1e9
-        return [path for path in self._last_closed if self.closed_ns.get(path, 0) > since_ns]
-
-    def forget_oldest(self) -> None:
-        """Bound the memory: a table that has reached twice its limit keeps only its newest paths."""
-        for table in (self.open, self.closed_ns):
-            if len(table) > 2 * FILES_MAX:
-                for path in list(table)[:-FILES_MAX]:
-                    del table[path]
-
-
 class KillMonitor:
     """Watches one run's directory while its command runs. `agents` has the sessions that are not the command's."""
 
     def __init__(self, folder: Path, agents: Collection[int], globs: Sequence[str] = ()) -> None:
         self._root = os.path.realpath(folder)
         self._agents = agents
-        self._files = _WrittenFiles(self._root)
+        self._files = WrittenFiles(self._root, globs)
         self._events = WriteEvents(self._root)
         self.activity = SaveActivity(self._root, globs)
         self._processes: dict[int, _CommandProcess] = {}
         self._next_survey_at = 0.0
         self._next_read_at = 0.0
         self._saw_kill = False  # of any process of the command
-        self._has_recorded = False
+        self._stopped_at = math.inf  # when the command was first asked to stop
+        self._has_unsurveyed_close = False
+        self._continuous: set[str] = set()  # as recorded
+        record_unclosed(self._root, UnclosedFiles.read(self._root).continuous(), Mark.ORDINARY)
         self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and all died of an ABRUPT signal
 
     def add_child(self, pid: int) -> None:
@@ -149,6 +81,7 @@ class KillMonitor:
         self._survey_processes()
         for write in self._files.open.values():
             write.was_signalled = True
+        self._stopped_at = min(self._stopped_at, time.monotonic())
 
     def wait(self, seconds: float, others: Sequence[KillMonitor] = ()) -> None:
         """Sleep until a file is written or a process exits, but at most `seconds`, and then check the closed files.
@@ -163,8 +96,8 @@ class KillMonitor:
         self._record_killed_writes(exited)
         cpu_seconds = time.thread_time() - cpu_began
         self._next_read_at = time.monotonic() + max(PAUSE_SECONDS_MIN, IDLE_FACTOR * cpu_seconds)
-        is_survey_allowed = time.monotonic() >= self._next_survey_at
-        if is_survey_allowed and any(not write.is_surveyed for write in self._files.open.values()):
+        has_news = self._has_unsurveyed_close or any(not write.is_surveyed for write in self._files.open.values())
+        if time.monotonic() >= self._next_survey_at + (0 if has_news else SURVEY_SECONDS_MAX):
             self._survey_processes()
         for other in others:
             other.wait(0.0)
@@ -189,7 +122,7 @@ class KillMonitor:
             self._processes[pid].status = status
             self._record_killed_writes([pid])
 
-    def finish(self, succeeded: bool) -> None:
+    def finish(self, succeeded: bool, code: int) -> None:
         """Complete the record of unclosed files once the command has ended.
 
         After a failure, files whose format shows that they are cut off are added. After a success the record is
@@ -198,13 +131,32 @@ class KillMonitor:
         """
         self._record_killed_writes(list(self._processes))
         self._events.close()
-        if not succeeded:  # an exception or a handler's exit closes a file in the middle of a save
-            cut_off = [path for path in self._files.closed_ns if is_cut_off(Path(self._root, path))]
-            self._record_unclosed(cut_off)
-        elif self._has_recorded and self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
-            with suppress(OSError):
-                os.unlink(f"{self._root}/{RECORD}")
-                os.rmdir(f"{self._root}/{ASIDE}")
+        if not succeeded:
+            self._record_last_writes(code)
+        elif self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
+            delete_record(self._root)
+
+    def _record_last_writes(self, code: int) -> None:
+        """Record the files that are cut off, and those that an abort may have separated from the rest of their save.
+
+        A command was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
+        """
+        recorded = UnclosedFiles.read(self._root).mtimes_ns.keys() | self._continuous
+        was_stopped = self._stopped_at < math.inf
+        was_killed = code - 128 in ABRUPT
+        has_crashed = code in EXCEPTION_CODES or code > 128
+        may_have_raised = not was_stopped and not (code > 128 and self._saw_kill and code - 128 != SIGINT)
+        since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
+        for path, write in self._files.closed.items():
+            if path in recorded:
+                continue
+            is_deliberate = write.opened_at > self._stopped_at and not was_killed
+            if is_cut_off(Path(self._root, path)):
+                record_unclosed(self._root, [path])
+            elif (was_stopped or has_crashed) and write.closed_at > since and not is_deliberate:
+                record_unclosed(
+                    self._root, [path], Mark.UNWOUND if may_have_raised or write.was_signalled else Mark.LAST
+                )
 
     # --- processes ---
 
@@ -227,19 +179,26 @@ class KillMonitor:
         """
         cpu_began = time.thread_time()
         running = ProcessTree().descendants(os.getpid(), self._agents)[:PROCESSES_MAX]
-        writes = {f"{self._root}/{path}": write for path, write in self._files.open.items()}
         for process in running:
             tracked = self._track_process(process.pid, is_child=False)
             tracked.is_child |= process.parent == os.getpid()
             tracked.handled |= process.handled
-            for path, is_appended in files_written_by(process.pid, writes).items():
-                writes[path].writers.add(process.pid)
-                writes[path].is_appended = is_appended
-        for write in writes.values():
+            self._survey_files(process.pid)
+        self._has_unsurveyed_close = False
+        for write in self._files.open.values():
             write.is_surveyed = True
         cpu_seconds = time.thread_time() - cpu_began
         self._next_survey_at = time.monotonic() + max(SURVEY_SECONDS_MIN, IDLE_FACTOR * cpu_seconds)
         self._record_killed_writes(self._exited_unnoticed({process.pid for process in running}))
+
+    def _survey_files(self, pid: int) -> None:
+        """Note the files that a process has open or mapped for writing."""
+        for path, use in files_written_by(pid, self._root).items():
+            if not _is_ignored(path):
+                write = self._files.begin(path)
+                write.writers.add(pid)
+                write.is_appended |= use is FileUse.APPENDED
+                write.is_mapped |= use is FileUse.MAPPED
 
     def _exited_unnoticed(self, running: Collection[int]) -> list[int]:
         """Return the tracked processes that are gone, and whose exit neither a pidfd nor `reaped` will report."""
@@ -253,7 +212,7 @@ class KillMonitor:
             member.status = exit_status(pid, member.pidfd)
         return member.status or 0
 
-    def _was_killed_during(self, pid: int, write: _Write) -> bool:
+    def _was_killed_during(self, pid: int, write: Write) -> bool:
         """Whether a process is dying from a signal that may have cut a write short.
 
         If so, the file is recorded as unclosed, so that the agent does not store half a save as whole.
@@ -278,11 +237,12 @@ class KillMonitor:
         If a file's writer is unknown, the kill of any process counts. The `exited` processes are then forgotten.
         """
         unclosed = []
-        for path, write in self._read_closes().items():
+        closes = self._read_closes()
+        for path, write in closes.items():
             possible_writers = write.writers & self._processes.keys() if write.writers else self._processes
             killed = {pid for pid in possible_writers if self._was_killed_during(pid, write)}
             if killed:
-                unclosed.append(path)
+                unclosed.append(write)
             crashed = {pid for pid in killed if os.WTERMSIG(self._exit_status(pid)) in ABRUPT}
             if crashed and crashed == write.writers and self.activity.checkpoint_of(path):
                 self._killed_saves.add(path)
@@ -295,65 +255,51 @@ class KillMonitor:
             process = self._processes.pop(pid)
             if process.pidfd >= 0:
                 os.close(process.pidfd)
-        self._record_unclosed([path for path in unclosed if not _is_usable_without_close(self._root, path)])
+        for write in unclosed:
+            write.was_killed = not is_usable_without_close(self._root, write.path)
+        self._record_continuous([*closes.values(), *self._files.open.values()])
+        record_unclosed(self._root, {write.path for write in unclosed if write.was_killed} - self._continuous)
 
-    def _read_closes(self) -> dict[str, _Write]:
+    def _record_continuous(self, writes: Sequence[Write]) -> None:
+        """Record the files that have become continuous, and those that the command now writes from their start."""
+        for write in writes:
+            if write.is_recorded:
+                continue
+            if self._files.is_continuous(write):
+                write.is_recorded = True
+                if write.is_created or write.path not in self._continuous:
+                    record_unclosed(self._root, [write.path], Mark.CONTINUOUS)
+                self._continuous.add(write.path)
+            elif write.path in self._continuous:
+                self._continuous.remove(write.path)
+                record_unclosed(self._root, [write.path], Mark.ORDINARY)
+
+    def _read_closes(self) -> dict[str, Write]:
         """Apply the queued events, and return the closed files that a kill may have closed, apart from logs.
 
         The caller checks whether their writers are dying. The events also tell `activity` whether a save is in
         progress, which delays the notice signal.
         """
-        suspects: dict[str, _Write] = {}
-        for path, is_close in self._events.read():
-            if is_log(path) or path.endswith(NO_STATE):
+        suspects: dict[str, Write] = {}
+        for path, event in self._events.read():
+            if _is_ignored(path):
                 continue
-            self.activity.record_event(path, is_close)
-            if is_close:
-                self._files.record_close(path, suspects)
+            if event is Event.ARRIVED:
+                self._files.record_arrival(path)
+                continue
+            if path in self._continuous:
+                self.activity.forget(path)
             else:
-                self._files.record_write(path, suspects)
+                self.activity.record_event(path, event is Event.CLOSED)
+            if event is Event.CLOSED:
+                self._files.record_close(path, suspects)
+                self._has_unsurveyed_close |= not is_report(path)
+            else:
+                self._files.record_write(path, event is Event.CREATED, suspects)
         self._files.forget_oldest()
         return suspects
 
-    def _record_unclosed(self, paths: list[str]) -> None:
-        """Add files to the record that the agent and the next restore read. A failure to write it is ignored."""
-        if paths:
-            with suppress(OSError):  # on a full disk, the checks of the formats still apply
-                private_folder(self._root, ASIDE)
-                self._has_recorded = True
-                record_unclosed(self._root, paths)
 
-
-def _is_usable_without_close(root: str, path: str) -> bool:
-    """Whether a file is valid after its writer's kill: its format proves it whole, or it is a database or a log.
-
-    Such a file is not recorded as unclosed, so that a kill does not cost its newest content.
-    """
-    folder, _, name = path.rpartition("/")
-    if name in FileSet(LOCK) and Path(root, folder, "CURRENT").exists():  # RocksDB recovers from a crash
-        return True
-    try:
-        with opened(Path(root, path)) as file:
-            size = os.fstat(file.fileno()).st_size
-            container_state = state_of(file.fileno(), size, path)
-            if container_state is not None:
-                return container_state is State.WHOLE
-            if is_database(file.fileno()):
-                return True
-            start = file.read(TEXT_BYTES_MAX)
-    except DamagedError:
-        return True  # it was deleted or renamed
-    is_text_log = mentions_log(name) and b"\0" not in start
-    if is_text_log or _is_json(start):
-        return True
-    first_line, newline, _ = start.partition(b"\n")
-    is_text = b"\0" not in start  # binary weights may follow a line of hyperparameters
-    return is_text and bool(newline) and _is_json(first_line)  # one row per line
-
-
-def _is_json(content: bytes) -> bool:
-    """Whether some bytes are a complete JSON object or array. A number does not count, as it may be cut off."""
-    try:
-        return isinstance(json.loads(content), dict | list)
-    except (ValueError, RecursionError):
-        return False
+def _is_ignored(path: str) -> bool:
+    """Whether a file stays open by design, and the agent has rules of its own for it."""
+    return is_log(path) or path.endswith(NO_STATE)

@@ -14,6 +14,7 @@ import struct
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import pairwise
 
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
@@ -168,25 +169,30 @@ def exit_status(pid: int, pidfd: int) -> int | None:
     return None
 
 
-def files_written_by(pid: int, paths: Collection[str]) -> dict[str, bool]:
-    """Return those of some absolute paths that a process has open for writing, and whether it appends to each.
+class FileUse(Enum):
+    WRITTEN = auto()
+    APPENDED = auto()
+    MAPPED = auto()
 
-    The kill monitor uses this to learn whose kill could cut a file off. A file that is appended to, like a log, stays
-    usable after one.
+
+def files_written_by(pid: int, root: str) -> dict[str, FileUse]:
+    """Return the files below a directory that a process has open or mapped for writing, relative to that directory.
+
+    The kill monitor uses this to learn whose kill could cut a file off, and which files stay usable after one.
     """
-    if not paths:
-        return {}
+    prefix = f"{root}/"
     found = {}
     with suppress(OSError):
         for fd in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError, IndexError):
                 path = os.readlink(f"/proc/{pid}/fd/{fd}")
-                if path not in paths:
-                    continue
-                flags = _open_flags(pid, fd)
+                flags = _open_flags(pid, fd) if path.startswith(prefix) else os.O_RDONLY
                 if flags & os.O_ACCMODE != os.O_RDONLY:
-                    found[path] = bool(flags & os.O_APPEND)
-    return found
+                    found[path] = FileUse.APPENDED if flags & os.O_APPEND else FileUse.WRITTEN
+        with open(f"/proc/{pid}/maps", "rb") as maps:  # see proc_pid_maps(5)
+            for name in re.findall(rb" rw.s \S+ \S+ \S+ +(%b.*)" % re.escape(os.fsencode(prefix)), maps.read()):
+                found[os.fsdecode(name)] = FileUse.MAPPED
+    return {path.removeprefix(prefix): use for path, use in found.items() if not path.endswith(" (deleted)")}
 
 
 def _open_flags(pid: int, fd: str) -> int:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from node.ingest.checkpoints.frameworks import framework_of, will_be_renamed
-from node.ingest.checkpoints.names import may_be_save
 from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import framework_at, inspect
+from node.watch.save_names import final_path, resembles_save
 from protocol.steps import series_key
 
 GAP_SECONDS = 1.0  # between two files of one save, or before its rename
 STALL_SECONDS = 20.0  # without a write to an unfinished save; gathering a sharded optimizer takes a while
 PATHS_MAX = 1_000  # remembered files
-
-_TEMPORARY_ENDING = re.compile(r"[-_.](?:tmp|temp|part|partial|new)(?:[-_.]?[0-9a-z]{1,16})?$", re.IGNORECASE)
 
 
 class SaveActivity:
@@ -50,6 +47,10 @@ class SaveActivity:
             self._last_checkpoint = checkpoint
             self._written_at = time.monotonic()
             self._detect_next_save(checkpoint, path, is_close)
+
+    def forget(self, path: str) -> None:
+        """Stop waiting for the close of a file that has turned out to be continuous."""
+        self._open_files.pop(path, None)
 
     def _detect_next_save(self, checkpoint: str, path: str, is_close: bool) -> None:
         """While a signal waits for a save to end, notice when the command begins another. It might never pause.
@@ -96,8 +97,8 @@ class SaveActivity:
             is_checkpoint = framework_of(name, ()) is not None or will_be_renamed(name, ())
             if is_checkpoint or matches(self._globs, folder):
                 return folder
-        final = _TEMPORARY_ENDING.sub("", path)
-        is_save = may_be_save(final) or matches(self._globs, final) or path.endswith(".distcp")
+        final = final_path(path)
+        is_save = resembles_save(path) or matches(self._globs, final)
         return path if is_save else ""
 
     def _is_incomplete(self) -> bool:

@@ -195,7 +195,7 @@ class Supervisor:
             self._await_orphans(requested)
             ending = Ending(self._code, preempted, interrupted=self._stop.by_terminal)
             for monitor in self._monitors:
-                monitor.finish(ending.succeeded)
+                monitor.finish(ending.succeeded, ending.code)
         return ending
 
     def _step(self, requested: Callable[[], StopRequest | None]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from itertools import islice
 
 from node.host import inotify
@@ -16,8 +17,24 @@ from storage.snapshots.listing import joined
 WRITES = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE | inotify.IN_MOVED_TO | inotify.IN_CREATE
 MASK = WRITES | inotify.FOLDER_ONLY | inotify.IN_EXCL_UNLINK
 FOLDERS_MAX = 2_000  # the agent needs watches from the same per-user limit, which can be as low as 8,192
+ARRIVALS_MAX = 500  # per new directory; one that was renamed into place may have millions of files
 EVENTS_MAX = 16_384  # per read: the kernel's default queue
 SKIPPED = (ASIDE, RESTORING, HELD_FOLDER, ".git", ".venv", "__pycache__")  # in no snapshot
+
+
+class Event(Enum):
+    CREATED = auto()
+    MODIFIED = auto()
+    CLOSED = auto()
+    ARRIVED = auto()  # a new directory, a file that it had before it was watched, or a renamed file
+
+
+_EVENTS = {
+    inotify.IN_CREATE: Event.CREATED,
+    inotify.IN_MODIFY: Event.MODIFIED,
+    inotify.IN_CLOSE_WRITE: Event.CLOSED,
+    inotify.IN_MOVED_TO: Event.ARRIVED,
+}
 
 
 class WriteEvents:
@@ -40,8 +57,8 @@ class WriteEvents:
         if self._inotify is not None:
             self._inotify.close()
 
-    def read(self) -> Iterator[tuple[str, bool]]:
-        """Yield the path of each queued event, and whether the file was closed rather than written.
+    def read(self) -> Iterator[tuple[str, Event]]:
+        """Yield the queued events with their paths.
 
         The kill monitor uses the order to tell a file that its writer closed from one that a kill closed. New
         directories are watched here, because a save often creates its own.
@@ -50,6 +67,7 @@ class WriteEvents:
             return
         if not self._folders:  # the command may create the root, or delete it and create it again
             self._watch_tree("", FOLDERS_MAX // 2)
+            yield from self._arrivals("")
         for watch, mask, name in self._inotify.read(EVENTS_MAX):
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
@@ -58,8 +76,18 @@ class WriteEvents:
             path = joined(self._folders[watch], name)
             if mask & inotify.IN_ISDIR:
                 self._watch_tree(path, FOLDERS_MAX // 20)
-            elif not mask & inotify.IN_MOVED_TO:
-                yield path, bool(mask & inotify.IN_CLOSE_WRITE)
+                yield from self._arrivals(path)
+            elif mask in _EVENTS:
+                yield path, _EVENTS[mask]
+
+    def _arrivals(self, top: str) -> Iterator[tuple[str, Event]]:
+        """Report a new directory, and the files that were written to it before it was watched."""
+        if not _is_watched(top):
+            return
+        if top:
+            yield top, Event.ARRIVED
+        for path, _ in islice(walk(f"{self._root}/{top}", ignore_error, enters=_is_watched), ARRIVALS_MAX):
+            yield joined(top, path), Event.ARRIVED
 
     def _watch_tree(self, top: str, count_max: int) -> None:
         """Watch a directory and those nearest to it. Each is watched before it is listed, so that none is missed.

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from node.run.command.supervisor import Ending
 from node.run.writer.lease import Lease
-from node.watch.unclosed import UnclosedFiles
+from node.watch.unclosed import UnclosedFiles, record_unclosed
 from node.workflows.errors import row_code
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.verdict import decide, evidence_of_run
@@ -31,6 +31,7 @@ class Flush:
     has_other_hosts: bool
     ask: Callable[..., Any]
     say: Callable[[str], None]
+    left_out: list[str] = field(default_factory=list)  # `run` adds the paths of interrupted saves
 
     def run(self, watches: Mapping[Path, str]) -> Reason:
         """Flush every directory, also after one has failed. Returns why the first is not safe, or NO_REASON."""
@@ -52,9 +53,13 @@ class Flush:
             seconds_left = min(give_up_at - began, self._notice_seconds_left())
             snapshot = self._request_snapshot(name, seconds_left)
             why = _why_unsafe(snapshot, self.ending, UnclosedFiles.read(str(folder)))
+            interrupted = [row["path"] for row in snapshot["pending"] if _is_incomplete(row)]
             if not why:
-                for torn in snapshot["pending"]:
-                    self.say(f"{torn['path']} was not completed, and is left out")
+                self.left_out.extend(interrupted)
+                if not self.has_other_hosts:  # another host may yet complete a save
+                    record_unclosed(str(folder), interrupted)  # so that a restart on this disk replaces them too
+                for path in interrupted:
+                    self.say(f"{path} was not completed, and is left out")
                 return why
             if why.code is Code.CONFLICT:
                 return why
@@ -68,7 +73,7 @@ class Flush:
             is_uploading = sent_bytes - sent_before > PROGRESS_BYTES
             # No process is left to complete a checkpoint, whereas another host may still be storing its share.
             is_hopeless = why.code is Code.CHECKPOINT_INCOMPLETE and snapshot["durable"] and not self.has_other_hosts
-            only_incomplete = all(row_code(row, Code.IN_PROGRESS) is why.code for row in snapshot["pending"])
+            only_incomplete = len(interrupted) == len(snapshot["pending"])
             is_others_upload = is_hopeless and only_incomplete  # the agent counts the bytes of all its runs
             if is_uploading and not is_others_upload and self.lease.notice is None:
                 give_up_at = time.monotonic() + self.patience_seconds
@@ -89,6 +94,10 @@ class Flush:
         return dict(self.ask("snapshot", name=name, timeout_seconds=seconds, ended=True, succeeded=succeeded))
 
 
+def _is_incomplete(row: dict[str, Any]) -> bool:
+    return row_code(row, Code.IN_PROGRESS) is Code.CHECKPOINT_INCOMPLETE
+
+
 def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFiles) -> Reason:
     """Return why the final snapshot does not make the run safe, or NO_REASON if it does.
 
@@ -102,6 +111,6 @@ def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFile
     if not snapshot["durable"]:
         text = snapshot["why"] or "its last snapshot has too few copies"
         why_not_durable = Reason(row_code(snapshot, Code.UNDER_REPLICATED), text)
-    torn = [path for path in pending if ending.code or unclosed.within(path)]
+    torn = [path for path in pending if ending.code or unclosed.was_aborted_in(path)]
     verdict = decide(evidence_of_run(pending, why_not_durable, torn))
     return verdict.why

@@ -1,0 +1,197 @@
+"""Follows how the command writes its files, and tells its continuous files from its saves.
+
+A save is written from start to end and closed, and half of it is useless. A continuous file, such as a trajectory or a
+replay buffer, stays in use across saves, and the program needs it as it is. Mistaking a save for a continuous file
+leaves the program what its own disk would have had.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from node.ingest.checkpoints.formats import DamagedError, opened
+from node.ingest.checkpoints.names import SAVE_ENDINGS
+from node.watch.checkpoint_globs import matches
+from node.watch.pacing import OPEN_SECONDS
+from node.watch.paths import parent_of, with_parents
+from node.watch.save_names import final_path, is_report, pattern_of, resembles_save
+from protocol.steps import step_of
+
+FILES_MAX = 1_000  # open or recently closed files that are remembered
+RELAY_SECONDS = 0.1  # a shell exits this soon after its command was killed
+NEW_OPEN_SECONDS = 3.0  # a new file that does not resemble a save is continuous once it has been open for this long
+OUTLASTED_MAX = 32  # patterns that are remembered for one open file
+SAMPLE_BYTES = 256  # from each end of a closed file, to notice that the next write only appends
+
+
+@dataclass(slots=True)
+class Write:
+    """One period in which a file is open for writing. Times are monotonic."""
+
+    path: str
+    opened_at: float = field(default_factory=time.monotonic)
+    closed_at: float = 0.0
+    writers: set[int] = field(default_factory=set)  # empty until a survey finds it open
+    is_surveyed: bool = False
+    is_recorded: bool = False  # as continuous
+    is_created: bool = False
+    has_arrived: bool = False  # by a rename, or with a new directory
+    is_modified: bool = False  # by a system call; a write through a mapping causes no event
+    is_appended: bool = False
+    is_mapped: bool = False
+    is_repeated: bool = False  # the command has earlier written this file or a counterpart from start to end
+    was_signalled: bool = False  # it was open when the command was asked to stop
+    was_killed: bool = False  # its writer died with the file open
+    outlasted: dict[str, list[Write]] = field(default_factory=dict)  # writes that began and ended within this one
+    size: int = 0  # at the close
+    sample: bytes = b""
+
+
+class WrittenFiles:
+    """The open and the recently closed files of one directory. `globs` are those of `--checkpoints`."""
+
+    def __init__(self, root: str, globs: Sequence[str]) -> None:
+        self.open: dict[str, Write] = {}
+        self.closed: dict[str, Write] = {}  # the last write of each file or new directory, oldest first
+        self._by_pattern: dict[str, Write] = {}  # the last closed one
+        self._last_closed: list[Write] = []  # no file was written after these were closed
+        self._root = root
+        self._globs = globs
+
+    def begin(self, path: str) -> Write:
+        """Return the write of an open file, which begins now unless it is known."""
+        if path not in self.open:
+            write = self.open[path] = Write(path)
+            if (earlier := self.closed.get(path)) is not None:
+                write.is_appended = earlier.is_appended
+                write.is_repeated = earlier.is_modified and not self._outlasts_a_save(earlier)
+            elif (earlier := self._by_pattern.get(pattern_of(path))) is not None:
+                write.is_repeated = not self.is_continuous(earlier)
+        return self.open[path]
+
+    def record_write(self, path: str, is_creation: bool, suspects: dict[str, Write]) -> None:
+        """Note a write, and remove from `suspects` the closes that it proves deliberate.
+
+        A writer that went on to the next file had closed the earlier ones itself. If the writer of an earlier file is
+        known, that process is checked instead. A suspect is a closed file that will be recorded as cut off if its
+        writer turns out to be dying from a signal.
+        """
+        write = self.begin(path)
+        write.is_created |= is_creation
+        write.is_modified |= not is_creation
+        for earlier in self._last_closed:
+            if not earlier.writers:
+                suspects.pop(earlier.path, None)
+        self._last_closed = []
+        suspects.pop(path, None)
+
+    def record_close(self, path: str, suspects: dict[str, Write]) -> None:
+        """Note a close, and add it to `suspects`, because the kernel reports a kill's close like any other."""
+        write = self.begin(path)
+        del self.open[path]
+        write.closed_at = time.monotonic()
+        earlier = self.closed.pop(path, None)
+        is_unwatched = earlier is not None and earlier.has_arrived  # it was written before its directory had a watch
+        self._detect_append(write, earlier)
+        self.closed[path] = write
+        write.is_created |= is_unwatched
+        if not (write.is_created or write.is_modified):  # it was mapped, or not written at all
+            return
+        pattern = pattern_of(path)
+        self._by_pattern[pattern] = write
+        for other in self.open.values():
+            is_outlasted = other.opened_at < write.opened_at and not write.is_appended
+            if is_outlasted and (len(other.outlasted) < OUTLASTED_MAX or resembles_save(path)):
+                other.outlasted[pattern] = [*other.outlasted.get(pattern, ())[:1], write]
+        suspects[path] = write
+        self._last_closed = [*self._last_closed[-FILES_MAX:], write]
+
+    def record_arrival(self, path: str) -> None:
+        """Note a new directory, a file that it already has, or a file that was renamed to this path."""
+        self.closed.pop(path, None)
+        self.closed[path] = Write(path, closed_at=time.monotonic(), has_arrived=True)
+
+    def _detect_append(self, write: Write, earlier: Write | None) -> None:
+        """Compare a closed file with its previous state, because an append is often too short for a survey.
+
+        A save is not opened, which would pass for the command's read of its checkpoint.
+        """
+        path = write.path
+        if write.is_appended or is_report(path) or resembles_save(path) or self._is_in_a_save(path):
+            return
+        with suppress(DamagedError), opened(Path(self._root, path)) as file:
+            write.size = os.fstat(file.fileno()).st_size
+            write.sample = _sample(file.fileno(), write.size)
+            if earlier is not None and 0 < earlier.size < write.size:
+                write.is_appended = _sample(file.fileno(), earlier.size) == earlier.sample
+
+    def is_continuous(self, write: Write) -> bool:
+        """Whether a file is appended to or mapped, or stays open while the program does other work."""
+        path = write.path
+        if write.is_appended:
+            return True
+        if final_path(path).endswith((*SAVE_ENDINGS, ".distcp")) or matches(self._globs, path):
+            return False
+        if not (write.writers or write.is_modified):  # creating a link causes an event too, but no close
+            return False
+        if self._outlasts_a_save(write):
+            return True
+        if self._is_in_a_save(path):
+            return False
+        if write.is_mapped:
+            return True
+        if write.is_repeated or resembles_save(path):
+            return False
+        open_seconds = (write.closed_at or time.monotonic()) - write.opened_at
+        return open_seconds > (NEW_OPEN_SECONDS if write.is_created else OPEN_SECONDS)
+
+    def _outlasts_a_save(self, write: Write) -> bool:
+        """Whether a save began and ended while a file was open. That save may depend on the file's content.
+
+        The ranks or threads of one save also finish at different times. A file that may be part of a save must
+        therefore outlast two saves, or one that is stored elsewhere and in another format.
+        """
+        path = write.path
+        is_in_a_save = self._is_in_a_save(path)
+        may_be_save = is_in_a_save or write.is_repeated or resembles_save(path)
+        for pattern, others in write.outlasted.items():
+            finished = [other.path for other in others if not other.was_killed]
+            if not finished or pattern == pattern_of(path):
+                continue
+            if not may_be_save:
+                return True
+            is_save = resembles_save(finished[0]) or matches(self._globs, finished[0])
+            is_saved_twice = len(finished) > len(set(finished))
+            has_other_format = Path(pattern).suffix != Path(pattern_of(path)).suffix
+            if is_save and (is_saved_twice or (has_other_format and not is_in_a_save)):
+                return True
+        return False
+
+    def _is_in_a_save(self, path: str) -> bool:
+        """Whether the user has named a file or its directory as a checkpoint, or that directory's name has a step."""
+        folder = parent_of(path)
+        is_selected = any(matches(self._globs, each) for each in with_parents(path))
+        return is_selected or step_of(f"{folder}/") is not None
+
+    def closed_just_now(self) -> list[Write]:
+        """Return the files that were closed a moment ago with no write after them, as a kill would leave them."""
+        return [write for write in self._last_closed if write.closed_at > time.monotonic() - RELAY_SECONDS]
+
+    def forget_oldest(self) -> None:
+        """Bound the memory: a table that has reached twice its limit keeps its newest paths and its continuous ones."""
+        for table in (self.open, self.closed, self._by_pattern):
+            if len(table) > 2 * FILES_MAX:
+                continuous_last = sorted(table.items(), key=lambda item: self.is_continuous(item[1]))
+                for path, write in continuous_last[:-FILES_MAX]:
+                    write.outlasted.clear()
+                    del table[path]
+
+
+def _sample(fd: int, size: int) -> bytes:
+    length = min(size, SAMPLE_BYTES)
+    return os.pread(fd, length, 0) + os.pread(fd, length, size - length)

@@ -1,0 +1,224 @@
+"""Reads the changes in a run's directory so that each snapshot is one moment of the run.
+
+A save enters the listing whole or not at all. Until then its predecessor stays listed, and no listed file names it. The
+files that the command keeps writing are read after each save, so none of them is older than the save.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+
+from node.ingest.checkpoints.formats import DamagedError, read_whole
+from node.watch.capture import Captured
+from node.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader
+from node.watch.checkpoint_globs import matches
+from node.watch.checkpoints import NEVER_FINISHED, Inspection
+from node.watch.deferral import CHANGING, OPEN, Deferred, failure_of
+from node.watch.paths import is_within, name_of, parent_of
+from node.watch.save_gate import Interrupted, was_written_last
+from node.watch.save_names import numbers_in, pattern_of, resembles_pointer, resembles_save
+from node.watch.saves import Save, SaveFinder
+from node.watch.scan import Changes, FolderChanges
+from node.watch.staging import Batch
+from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
+from protocol.errors import Code
+from storage.snapshots.listing import joined
+
+POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
+ALWAYS_REREAD_BYTES = 64 << 20  # a larger continuous file is not read again for files that do not resemble a save
+_UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE)
+
+
+class RunReader(ChangeReader):
+    """The reader for a directory in which `spore run` has started a command."""
+
+    _saves: Sequence[Save] = ()  # outside checkpoint directories
+
+    @cached_property
+    def _finder(self) -> SaveFinder:
+        return SaveFinder(self._access.root, self._listing, self._capture.continuous)
+
+    def _time_limit(self) -> float:
+        """The longest read does not count, because the small files beside a large save belong in its snapshot."""
+        return self._deadline + self._longest_read_seconds
+
+    # --- checkpoint directories ---
+
+    def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
+        """Also compare the directory with its predecessor. A framework that only its name suggests decides nothing."""
+        save = self._finder.directory(path, changes.folders)
+        gate = self._capture.save_gate
+        record = self._staging.unclosed
+        is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
+        try:
+            if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
+                gate.require_closed(save, record)
+                gate.require_undoubted(save, self._finder, record, self._settings)
+            if state.is_unconfirmed:
+                state = self._without_framework(save, state)
+            state = super()._require_ready(path, state, changes, quiet_seconds)
+        except Interrupted as interrupted:
+            self._keep_copies(save, interrupted.worth_keeping)
+            raise
+        except Deferred as deferred:
+            if deferred.why.code is Code.CHECKPOINT_INCOMPLETE and not was_written_last(save, record):
+                self._keep_copies(save, save.files)  # the command went on after it, so it may be finished
+            raise
+        gate.note_stored(save)
+        return state
+
+    def _without_framework(self, save: Save, state: Inspection) -> Inspection:
+        """Accept a directory that only lacks a framework's last files. A first one is stored, but is not a checkpoint.
+
+        Frameworks pause before they write the optimizer, so a first save without one is in doubt.
+        """
+        is_first = not self._finder.predecessors(save.folder)
+        if is_first and save.files and not state.has_optimizer:
+            was_aborted = was_written_last(save, self._staging.unclosed)
+            self._capture.save_gate.doubt(save, state.lacks, was_aborted, self._settings)
+        return replace(state, lacks="", marked=False, is_results=is_first)
+
+    # --- other saves ---
+
+    def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
+        """Find the saves first, because the directory of a save is listed only with its files."""
+        self._capture.save_gate.begin_update()
+        self._saves = self._finder.saves_in(folders, self._update.checkpoints)
+        of_saves = {entry.path for save in self._saves for entry in save.folders}
+        super().list_folders({folder: found for folder, found in folders.items() if folder not in of_saves})
+
+    def read_folders(self, folders: Mapping[str, FolderChanges]) -> list[str]:
+        """Read the saves before the other files, and withhold the deletions that a pending save depends on."""
+        for save in self._saves:
+            self._check_time()
+            first, *others = save.paths
+            failure = self._read_or_defer(first, partial(self._read_save, save))
+            if failure is not None:
+                self._update.pending.update(dict.fromkeys(others, failure.why))
+        of_saves = {path for save in self._saves for path in save.files}
+        remaining = {}
+        for folder, found in folders.items():
+            changed = [name for name in found.changed if joined(folder, name) not in of_saves]
+            remaining[folder] = replace(found, changed=changed)
+        removed = super().read_folders(remaining)
+        self._staging.flush()
+        return self._without_predecessors(removed)
+
+    def _read_save(self, save: Save) -> None:
+        """Stage a save as one batch. The small files are read first, so that the next save has not changed them."""
+        gate = self._capture.save_gate
+        self._require_listed(parent_of(save.paths[0]))
+        try:
+            gate.require_closed(save, self._staging.unclosed)
+            gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
+        except Interrupted as interrupted:
+            self._keep_copies(save, interrupted.worth_keeping)
+            raise
+        batch = Batch([Captured(entry) for entry in save.folders], pending_as=save.paths)
+        for path in sorted(save.files, key=lambda path: save.files[path].st_size):
+            self._check_stop()
+            failure = failure_of(partial(self._read_member, path, save.files[path], batch))
+            if failure is None:
+                continue
+            is_unrelated = failure.why is CHANGING and not resembles_save(path)  # as a heartbeat is
+            if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
+                raise failure
+            self._update.defer(path, failure.why, failure.seconds)
+        self._staging.add(batch)
+        self._staged_saves += save.files
+        gate.note_stored(save)
+
+    def _read_member(self, path: str, planned: os.stat_result, batch: Batch) -> None:
+        """Add a file to the batch of its save. Raises Deferred if it has been written since the save was examined."""
+        with self._access.folder(parent_of(path)) as fd:
+            captured = self._capture_file(fd, path)
+        if captured.entry.mtime_ns != planned.st_mtime_ns and not captured.had_writer:
+            raise Deferred(CHANGING, 0.05)
+        batch.captured.append(captured)
+        self._staging.flush_if_full()
+
+    def _keep_copies(self, save: Save, paths: Collection[str]) -> None:
+        """List files of an interrupted save as `NAME~incomplete`, once the command has ended."""
+        if self._settings.is_supervised or not paths:
+            return
+
+        def copy_of(path: str) -> tuple[str, str]:
+            original = save.folder if save.is_new_directory else path
+            return original, original + NEVER_FINISHED + path.removeprefix(original)
+
+        batch = Batch()
+        for entry in save.folders if save.is_new_directory else ():
+            original, copy = copy_of(entry.path)
+            batch.captured.append(Captured(entry._replace(path=copy), copy_of=original))
+        for path in paths:
+            original, copy = copy_of(path)
+            if parent_of(original) in self._listing.folders and not os.path.islink(f"{self._access.root}/{path}"):
+                with self._access.folder(parent_of(path)) as fd:
+                    batch.captured.append(Captured(self._capture.copy(fd, path, copy).entry, copy_of=original))
+                self._staging.flush_if_full()
+        self._staging.add(batch)
+
+    # --- files that depend on a save ---
+
+    def _pending_saves(self) -> list[str]:
+        """Return the files and directories of the saves that the snapshot will lack."""
+        paths = [*self._update.checkpoints, *(path for save in self._saves for path in save.paths)]
+        return [path for path in paths if path in self._update.pending]
+
+    def _require_no_pending_target(self, captured: Captured) -> None:
+        """Compare a symlink or a file such as `latest` with the names and numbers of the pending saves."""
+        entry = captured.entry
+        text = entry.text if entry.type == "l" else ""
+        if entry.type == "f" and entry.size <= POINTER_BYTES_MAX and resembles_pointer(entry.path):
+            with suppress(DamagedError, UnicodeError):
+                text = read_whole(Path(self._access.root, entry.path), POINTER_BYTES_MAX).decode()
+        for path in self._pending_saves() if text else ():
+            name = name_of(path)
+            is_named = name in text or numbers_in(text) == (numbers_in(os.path.splitext(name)[0]) or None)
+            if is_named and self._listing.get(path) is None and is_within(path, parent_of(entry.path)):
+                raise Deferred(MAY_NAME_INCOMPLETE, 2.0)
+
+    def _without_predecessors(self, removed: list[str]) -> list[str]:
+        """Return the deletions to apply. A program may delete its last save before the next one is finished."""
+        pending = self._pending_saves()
+        patterns = set(map(pattern_of, pending))
+        folders = {parent_of(path) for path in pending if resembles_save(path)}
+        finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
+        applied = []
+        for path in removed:
+            may_be_needed = pattern_of(path) in patterns or (parent_of(path) in folders and resembles_save(path))
+            newest = finder.last_in_series(path)[:1] if may_be_needed else []
+            if not newest or newest[0].path != path or path.endswith(NEVER_FINISHED):
+                applied.append(path)
+        return applied
+
+    def finish(self) -> None:
+        """After a save, read the open logs, databases and continuous files, whether or not they are due."""
+        if not self._staged_saves:
+            return
+        capture = self._capture
+        pending = self._update.pending
+        if any(why is OPEN and path not in capture.continuous for path, why in pending.items()):
+            time.sleep(NOTICE_SECONDS)  # `spore run` learns from this save that a file is continuous
+            capture.continuous |= UnclosedFiles.read(self._access.root).continuous()
+        paths = {*capture.continuous, *capture.pacing.next_copy_at} - self._read_paths
+        globs = self._settings.checkpoint_globs
+        is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
+        changes = self._scanner.scan(dict.fromkeys(map(parent_of, paths), False))
+        self._deadline = float("inf")
+        for folder, found in changes.folders.items():
+            names = [name for name in found.changed if joined(folder, name) in paths]
+            if not names or folder not in self._listing.folders:
+                continue
+            for name in names:
+                path = joined(folder, name)
+                pending.pop(path, None)
+                if is_checkpoint or self._listing.size_of(path) <= ALWAYS_REREAD_BYTES:
+                    capture.pacing.make_due(path)
+            super().read_folders({folder: replace(found, changed=names)})

@@ -1,0 +1,122 @@
+"""Decides whether a save of a run is finished, may still be in progress, or was interrupted.
+
+An open file shows that a save is in progress, and a file that a kill has closed shows that it was interrupted. A save
+that has less than its predecessor is only in doubt. It waits for PAUSE_SECONDS, and then counts as finished, unless the
+command was aborted meanwhile. The snapshot then keeps it as `NAME~incomplete`, so a wrong doubt destroys nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.ingest.checkpoints.inspection import has_writer
+from node.watch.checkpoints import is_usable_without_close
+from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
+from node.watch.pacing import OPEN_SECONDS
+from node.watch.paths import name_of
+from node.watch.save_names import final_path, resembles_save
+from node.watch.saves import Save, SaveFinder
+from node.watch.settings import Settings
+from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
+from protocol.errors import Code, Reason
+
+FIRST_SAVE_SECONDS = 1.0  # without a predecessor, only a pause suggests that no further file follows
+
+
+class Interrupted(Deferred):
+    """The command will not finish a save. `worth_keeping` has the files that may be finished all the same."""
+
+    def __init__(self, why: Reason, worth_keeping: Collection[str]) -> None:
+        super().__init__(why, 10.0)
+        self.worth_keeping = worth_keeping
+
+
+@dataclass(slots=True)
+class _Wait:
+    """The monotonic times at which a save first had to wait, and at which its present files were first doubted."""
+
+    since: float = field(default_factory=time.monotonic)
+    doubted_files: frozenset[str] | None = None
+    doubted_since: float = 0.0
+
+
+class SaveGate:
+    """Remembers the saves of one directory that are waiting."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+        self._waits: dict[tuple[str, tuple[int, ...]], _Wait] = {}
+        self._earlier_waits = self._waits
+
+    def begin_update(self) -> None:
+        """Forget the saves that the last update did not ask about."""
+        self._earlier_waits = self._waits
+        self._waits = {}
+
+    def note_stored(self, save: Save) -> None:
+        self._waits.pop((save.folder, save.number), None)
+
+    def _wait_of(self, save: Save) -> _Wait:
+        key = (save.folder, save.number)
+        return self._waits.setdefault(key, self._earlier_waits.get(key) or _Wait())
+
+    def may_wait_for(self, save: Save, path: str) -> bool:
+        """Whether the rest of a save still waits for one file. The wait is bounded, as the file may be unrelated."""
+        is_left_behind = save.files[path].st_mtime < save.mtime - PAUSE_SECONDS
+        if is_left_behind and not save.is_new_directory:
+            return False
+        limit_seconds = INCOMPLETE_SECONDS if resembles_save(path) else OPEN_SECONDS
+        return time.monotonic() < self._wait_of(save).since + limit_seconds
+
+    def require_closed(self, save: Save, record: UnclosedFiles) -> None:
+        """Raise Deferred while a file of a save is open, and Interrupted if the command never finished one."""
+        torn = [path for path in save.files if path in record.mtimes_ns]
+        if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
+            useless = set(filter(resembles_save, torn))
+            if useless and (save.is_new_directory or resembles_save(save.folder)):
+                useless = set(save.files)
+            raise Interrupted(UNCLOSED, save.files.keys() - useless)
+        for path in save.files:
+            if has_writer(Path(self._root, path)) and self.may_wait_for(save, path):
+                raise Deferred(OPEN, 1.0)
+
+    def require_undoubted(self, save: Save, finder: SaveFinder, record: UnclosedFiles, settings: Settings) -> None:
+        """Raise Deferred or Interrupted if a save has fewer or shorter files than its predecessor."""
+        for path, status in save.files.items():
+            if finder.is_shorter(path, status.st_size) and not is_usable_without_close(self._root, path):
+                was_aborted = record.marks.get(path) is Mark.UNWOUND
+                self.doubt(save, f"{name_of(path)!a} is shorter than in the save before", was_aborted, settings)
+        was_aborted = was_written_last(save, record)
+        if missing := finder.missing_file(save):
+            self.doubt(save, f"the save before it also had {name_of(missing)!a}", was_aborted, settings)
+        is_temporary = any(final_path(name_of(path)) != name_of(path) for path in save.paths)
+        is_first = not any(map(finder.predecessors, save.paths)) and any(map(resembles_save, save.files))
+        if is_temporary or is_first:
+            self._pause(save, min(FIRST_SAVE_SECONDS, settings.settle_seconds), settings)
+
+    def doubt(self, save: Save, why: str, was_aborted: bool, settings: Settings) -> None:
+        """Raise Interrupted if the command was aborted just after a doubtful save, and Deferred while it may be."""
+        if was_aborted:
+            raise Interrupted(Reason(Code.CHECKPOINT_INCOMPLETE, f"seems incomplete: {why}"), save.files)
+        self._pause(save, PAUSE_SECONDS, settings)
+
+    def _pause(self, save: Save, seconds: float, settings: Settings) -> None:
+        """Raise Deferred until a running command has added no file to a save for `seconds`."""
+        wait = self._wait_of(save)
+        now = time.monotonic()
+        if wait.doubted_files != save.files.keys():
+            wait.doubted_files = frozenset(save.files)
+            wait.doubted_since = now
+        waited_seconds = max(now - wait.doubted_since, time.time() - save.mtime)
+        is_overdue = bool(save.files) and not self.may_wait_for(save, save.last_written)
+        if settings.is_supervised and waited_seconds < seconds and not is_overdue:
+            raise Deferred(CHANGING, seconds - waited_seconds)
+
+
+def was_written_last(save: Save, record: UnclosedFiles) -> bool:
+    """Whether the command was aborted just after its last write to a save."""
+    return record.marks.get(save.last_written) in (Mark.LAST, Mark.UNWOUND)

@@ -1,0 +1,254 @@
+"""Groups the changed files of a run into saves, and compares each save with its predecessor in the listing.
+
+No format has to be known for this. A save is one of:
+
+- a new directory that is numbered like an earlier one, or is named like a save;
+- the files of one directory that have the same number in their names;
+- the files of one directory that are overwritten.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+
+from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint, mentions_data
+from node.watch import file_sets
+from node.watch.paths import name_of, parent_of, with_parents
+from node.watch.save_names import final_path, is_report, numbers_in, pattern_of, resembles_save
+from node.watch.scan import FolderChanges
+from protocol.steps import step_of
+from storage.snapshots.entries import Entry
+from storage.snapshots.listing import Listing, joined
+
+FILES_MAX = 1_000  # a directory with more changed files has data, which must not wait for each other
+PREDECESSORS_MAX = 3  # whose sizes are compared
+COMPARED_BYTES_MIN = 1024  # the size of a smaller file varies with the digits in it
+SIZE_RATIO_MIN = 0.95  # compression varies the size of a save by less
+INTERVAL_FACTOR = 4  # the files of one save are at least this much closer in time than two saves are
+
+_RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
+_REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|checkpoint|ckpt|snapshot)?")
+
+
+@dataclass(slots=True)
+class Save:
+    """Changes that enter a snapshot together. `number` is that in the names of files which share their directory."""
+
+    folder: str
+    number: tuple[int, ...] = ()
+    is_new_directory: bool = False
+    files: dict[str, os.stat_result] = field(default_factory=dict)
+    folders: list[Entry] = field(default_factory=list)  # the new directory, and those in it
+
+    @property
+    def paths(self) -> list[str]:
+        """The paths under which the user learns of it."""
+        return [self.folder] if self.is_new_directory else list(self.files)
+
+    @property
+    def last_written(self) -> str:
+        return max(self.files, key=lambda path: self.files[path].st_mtime_ns, default=self.folder)
+
+    @property
+    def mtime(self) -> float:
+        """The Unix time of its last write."""
+        return self.files[self.last_written].st_mtime if self.files else self.folders[0].mtime_ns / 1e9
+
+
+class SaveFinder:
+    """Finds the saves of one update. The `continuous` files belong to none."""
+
+    def __init__(self, root: str, listing: Listing, continuous: Collection[str]) -> None:
+        self._root = root
+        self._listing = listing
+        self._continuous = {*continuous, *listing.index.open_files}
+        self._names_by_pattern = cache(self._group_names)
+
+    # --- grouping ---
+
+    def saves_in(self, folders: Mapping[str, FolderChanges], checkpoints: Collection[str]) -> list[Save]:
+        """Group the changes outside the `checkpoints`. Overwritten files come last, because they may name a save."""
+        containers = {above for path in checkpoints for above in with_parents(path)}
+        new_trees: dict[str, dict[str, FolderChanges]] = defaultdict(dict)
+        for folder, found in folders.items():
+            for top in with_parents(folder):
+                if top not in self._listing.folders and top not in containers:
+                    new_trees[top][folder] = found
+        saves = []
+        remaining = dict(folders)
+        for top, tree in new_trees.items():
+            if top in remaining and self._is_one_save(top, tree):
+                saves.append(self.directory(top, tree))
+                for folder in tree:
+                    del remaining[folder]
+        return saves + sorted(self._saves_of_files(remaining), key=lambda save: not save.number)
+
+    def directory(self, top: str, tree: Mapping[str, FolderChanges]) -> Save:
+        """Describe the changes in a directory that has only one save."""
+        save = Save(top, is_new_directory=top not in self._listing.folders)
+        for folder, found in tree.items():
+            paths = (joined(folder, name) for name in found.changed if name not in found.databases)
+            save.files |= self._rewritten(path for path in paths if not is_log_in_checkpoint(name_of(path)))
+            if found.entry is not None:
+                save.folders.append(found.entry)
+        return save
+
+    def _is_one_save(self, top: str, tree: Mapping[str, FolderChanges]) -> bool:
+        """Whether a new directory is a save. That of a whole training has logs, or numbered saves of its own."""
+        paths = [joined(folder, name) for folder, found in tree.items() for name in found.changed]
+        if len(paths) > FILES_MAX or mentions_data(top) or any(found.databases for found in tree.values()):
+            return False
+        for path in paths:
+            inner = path.removeprefix(f"{top}/")
+            has_own_step = step_of(inner) not in (None, *numbers_in(name_of(top))) and resembles_save(inner)
+            if path in self._continuous or is_log_in_checkpoint(inner) or has_own_step:
+                return False
+        name = name_of(top)
+        is_named_like_one = bool(numbers_in(name)) and any(map(resembles_save, (top, *paths)))
+        return bool(self.predecessors(top) or (paths and (is_named_like_one or _is_reused(name))))
+
+    def _saves_of_files(self, folders: Mapping[str, FolderChanges]) -> Iterable[Save]:
+        saves: dict[tuple[str, tuple[int, ...]], Save] = {}
+        for folder, found in folders.items():
+            _, singles = file_sets.split(found, self._listing.folders.get(folder, ()))
+            paths = [joined(folder, name) for name in singles.changed if name not in found.databases]
+            if len(paths) > FILES_MAX:
+                paths = list(filter(resembles_save, paths))[:FILES_MAX]
+            for path, status in self._rewritten(path for path in paths if not is_log(path)).items():
+                key = self._key_of(path)
+                if key is not None:
+                    saves.setdefault(key, Save(*key)).files[path] = status
+        return saves.values()
+
+    def _key_of(self, path: str) -> tuple[str, tuple[int, ...]] | None:
+        """Return the directory and the number that a file shares with the rest of its save, or None if it is alone."""
+        folder = parent_of(path)
+        name = final_path(name_of(path))
+        is_overwritten = name in self._listing.folders.get(folder, ())
+        if mentions_data(name) and not (is_overwritten or resembles_save(path)):
+            return None
+        if step_of(name) is not None or (_number_of(name) and not is_overwritten):
+            return folder, _number_of(name)
+        if not (is_overwritten or resembles_save(path)):
+            return None
+        above = parent_of(folder)
+        is_part = _is_reused(name_of(above)) and not numbers_in(name_of(folder))  # as `last/actor` is
+        return above if is_part else folder, ()
+
+    def _rewritten(self, paths: Iterable[str]) -> dict[str, os.stat_result]:
+        """Return the status of the files that were written. After a restore, a scan reports all others too."""
+        files = {}
+        for path in paths:
+            with suppress(OSError):
+                status = os.lstat(f"{self._root}/{path}")
+                old = self._listing.get(path)
+                is_same = old is not None and (old.size, old.mtime_ns) == (status.st_size, status.st_mtime_ns)
+                if not is_same and path not in self._continuous:
+                    files[path] = status
+        return files
+
+    # --- comparing ---
+
+    def predecessors(self, path: str) -> list[Entry]:
+        """Return the listed version of a path, or else its counterparts in the last few saves, newest first."""
+        folder = parent_of(path)
+        name = final_path(name_of(path))
+        folders = [folder] if folder in self._listing.folders else [each.path for each in self.predecessors(folder)]
+        found: list[Entry] = []
+        for each in folders:
+            same = self._listing.get(joined(each, name))
+            found += self.last_in_series(joined(each, name)) if same is None else [same]
+        return found[:PREDECESSORS_MAX]
+
+    def last_in_series(self, path: str) -> list[Entry]:
+        """Return the listed entries beside a path that differ from it only in numbers, newest first."""
+        folder = parent_of(path)
+        names = self._names_by_pattern(folder).get(pattern_of(name_of(path)), [])
+        highest = heapq.nlargest(PREDECESSORS_MAX, names, key=numbers_in)
+        entries = filter(None, (self._listing.get(joined(folder, name)) for name in highest))
+        return sorted(entries, key=lambda entry: entry.mtime_ns, reverse=True)
+
+    def _group_names(self, folder: str) -> dict[str, list[str]]:
+        names = defaultdict(list)
+        for name in self._listing.folders.get(folder, ()):
+            if final_path(name) == name:
+                names[pattern_of(name)].append(name)
+        return names
+
+    def is_shorter(self, path: str, size: int) -> bool:
+        """Whether a file is shorter than its predecessors, by more than their own variation explains."""
+        sizes = [entry.size for entry in self.predecessors(path)]
+        smallest = min(sizes, default=0)
+        if size and (smallest < COMPARED_BYTES_MIN or is_report(path)):
+            return False
+        is_constant = len(sizes) > 1 and smallest == max(sizes)
+        return size < smallest * (1 if is_constant else SIZE_RATIO_MIN)
+
+    def missing_file(self, save: Save) -> str:
+        """Return a file of the previous save that has no counterpart in this one, or ""."""
+        written = Counter(map(pattern_of, save.files))
+        for entry in self._previous_directory(save) if save.is_new_directory else self._previous_files(save):
+            written[pattern_of(entry.path)] -= 1
+            if written[pattern_of(entry.path)] < 0:
+                return entry.path
+        return ""
+
+    def _previous_directory(self, save: Save) -> list[Entry]:
+        """Return the files of the previous directory, without those that an evaluation added to it later."""
+        for previous in self.predecessors(save.folder):
+            files = [entry for entry in self._listing.below(previous.path) if self._may_be_saved(entry)]
+            if files:
+                largest = max(files, key=lambda entry: entry.size)
+                return [entry for entry in files if resembles_save(entry.path) or _is_near(entry, largest, save)]
+        return []
+
+    def _previous_files(self, save: Save) -> list[Entry]:
+        """Return the files that were written with or just after the predecessors of this save's files."""
+        earlier = [entry for path in save.files if not is_report(path) for entry in self.predecessors(path)[:1]]
+        if not earlier:
+            return []
+        first = min(earlier, key=lambda entry: entry.mtime_ns)
+        if _is_reused(name_of(save.folder)) and not save.number:
+            entries = [each for each in self._listing.below(save.folder) if step_of(name_of(each.path)) is None]
+        else:
+            patterns = filter(resembles_save, self._names_by_pattern(save.folder))
+            entries = [entry for pattern in patterns for entry in self._with_step_of(first, pattern)]
+        later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
+        return [entry for entry in later if self._may_be_saved(entry) and _is_near(entry, first, save)]
+
+    def _with_step_of(self, first: Entry, pattern: str) -> Iterable[Entry]:
+        """Return the listed files beside `first` that have a pattern, and belong to the same step."""
+        folder = parent_of(first.path)
+        step = _number_of(name_of(first.path))
+        names = [name for name in self._names_by_pattern(folder).get(pattern, ()) if _number_of(name) == step]
+        return filter(None, (self._listing.get(joined(folder, name)) for name in names))
+
+    def _may_be_saved(self, entry: Entry) -> bool:
+        """Whether a listed file may be written with every save. A best model and results are not."""
+        name = name_of(entry.path)
+        is_occasional = "best" in name.lower() or mentions_data(name) or is_log_in_checkpoint(name)
+        return entry.type == "f" and entry.path not in self._continuous and not is_occasional
+
+
+def _is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
+    """Whether a file was written soon after another, compared with the time until the next save."""
+    return INTERVAL_FACTOR * (entry.mtime_ns - other.mtime_ns) < next_save.mtime * 1e9 - other.mtime_ns
+
+
+def _is_reused(name: str) -> bool:
+    """Whether a directory is named like one that each save overwrites."""
+    return bool(name) and _REUSED_DIRECTORY.fullmatch(final_path(name)) is not None
+
+
+def _number_of(name: str) -> tuple[int, ...]:
+    """Return the step in a name, or else all its numbers but that of a rank."""
+    step = step_of(name)
+    stem = _RANK.sub("", os.path.splitext(name)[0])
+    return numbers_in(stem) if step is None else (step,)
