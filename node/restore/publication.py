@@ -8,7 +8,7 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -77,10 +77,12 @@ def _owner_of_new_files(folder: str) -> int:
         return os.fstat(file.fileno()).st_uid
 
 
-def set_aside_torn(directory: Path, leave: Collection[str] = ()) -> list[str]:
+def set_aside_torn(directory: Path, leave: Collection[str] = (), globs: Sequence[str] = ()) -> list[str]:
     """Move the incomplete checkpoints in a directory to `.spore-aside`, and return their paths. Raises OSError."""
     aside = Aside(os.path.realpath(directory))
-    aside.move(found.path for found in checkpoints_in(directory) if not found.whole and found.path not in ("", *leave))
+    aside.move(
+        found.path for found in checkpoints_in(directory, globs) if not found.whole and found.path not in ("", *leave)
+    )
     return aside.paths
 
 

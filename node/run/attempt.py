@@ -157,7 +157,9 @@ class _Attempt:
         """Return the object that queries and restores the run's main directory."""
         options = self._options
         directory = self._held.agent.directory
-        return Resumption(directory, options.name, options.folder, options.wait_seconds, options.force, say)
+        return Resumption(
+            directory, options.name, options.folder, options.wait_seconds, options.force, say, options.resume.globs
+        )
 
     def _use_stored_main_directory(self) -> None:
         """With several `--dir`, make the one that the run's snapshots came from the main directory.

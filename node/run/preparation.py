@@ -28,6 +28,7 @@ from node.run.writer.lease import Lease
 from node.run.writer.other_runs import RunFiles
 from node.run.writer.prefetch import prefetching
 from node.watch.private_directory import make_private_directory
+from node.watch.unclosed import search_data_directory
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 from protocol.shares.records import Job
@@ -56,6 +57,7 @@ class Preparation:
         """
         options = self._options
         held = self._held
+        search_data_directory(held.agent.directory)
         for folder in options.folders:
             make_private_directory(folder, held.agent.directory, self._visible)
             self._files[folder] = RunFiles(folder, options, held.agent, self._known.deleted_ms)

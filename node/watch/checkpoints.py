@@ -7,7 +7,7 @@ import json
 import os
 import re
 from array import array
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -30,6 +30,7 @@ from node.ingest.checkpoints.matcher import NAMES_MAX
 from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save, mentions_log
 from node.ingest.checkpoints.namesakes import Objection, weigh_objection
 from node.ingest.stability import is_database
+from node.watch.checkpoint_globs import matches
 from node.watch.exclusions import OWN_FOLDERS, Scope, included_entries
 from node.watch.paths import name_of, with_parents
 from node.watch.unclosed import UnclosedFiles
@@ -270,18 +271,18 @@ def newest_checkpoint(directory: Path) -> Found | None:
     return None if newest is None else by_path[newest]
 
 
-def checkpoints_in(directory: Path) -> list[Found]:
+def checkpoints_in(directory: Path, globs: Sequence[str] = ()) -> list[Found]:
     """List the checkpoint directories and files that a watch would protect, in the order of their save times.
 
     Any file that a killed command left unclosed is listed too, as a checkpoint that is not whole.
     """
     root = os.path.realpath(directory)
-    found = _find_checkpoints(root)
+    found = _find_checkpoints(root, globs)
     found = _with_unclosed(found, UnclosedFiles.read(root))
     return sorted(found, key=lambda each: (each.saved_ns, each.step or 0, each.path))
 
 
-def _find_checkpoints(root: str) -> list[Found]:
+def _find_checkpoints(root: str, globs: Sequence[str]) -> list[Found]:
     """Search a tree for checkpoints, without entering them. Excluded and unreadable directories are skipped.
 
     A directory of results, such as the samples of a step, is left out because no trainer resumes from it. So is an
@@ -293,7 +294,7 @@ def _find_checkpoints(root: str) -> list[Found]:
         folder, outer = stack.pop()
         with suppress(OSError):
             if (framework := framework_at(root, folder)) is not None:
-                state = inspect(Path(root, folder), framework)
+                state = inspect(Path(root, folder), framework, is_selected=matches(globs, folder))
                 may_be_finished = state.is_unconfirmed and state.has_optimizer
                 if not (state.is_results or may_be_finished):
                     saved_ns = state.saved_ns or state.changed_ns

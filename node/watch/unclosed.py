@@ -18,13 +18,38 @@ from pathlib import Path
 from node.ingest.checkpoints.formats import DamagedError, opened
 from node.ingest.checkpoints.names import may_be_save
 from node.watch.paths import is_within, name_of
+from node.watch.private_directory import private_directory
 from protocol.steps import step_of
 from storage.snapshots.entries import ASIDE, path_problem
 
-RECORD = f"{ASIDE}/unclosed.jsonl"
+NAME = "unclosed.jsonl"  # in the private directory
+RECORD = f"{ASIDE}/{NAME}"  # in the run's directory, for an agent of 0.4.0
 READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about attempts long past
 NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
 PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
+
+_data_directories: set[Path] = set()  # of this process, which has one outside tests
+
+
+def search_data_directory(data: Path) -> None:
+    """Let this process find the records in a data directory, which has those of mount points."""
+    _data_directories.add(data)
+
+
+def use_former_location(root: str) -> None:
+    """Keep this attempt's record in the run's directory, because its agent reads no other."""
+    with suppress(OSError):
+        Path(root, ASIDE).mkdir(exist_ok=True)
+        Path(root, RECORD).touch()
+
+
+def _record_of(root: str) -> Path:
+    """Return the record in the run's directory if there is one, and otherwise that in the private directory."""
+    former = Path(root, RECORD)
+    if os.path.lexists(former):
+        return former
+    places = (private_directory(root, data) for data in tuple(_data_directories) or [Path(root)])
+    return next((place / NAME for place in places if not place.is_relative_to(root)), former)
 
 
 class Mark(StrEnum):
@@ -88,9 +113,9 @@ class UnclosedFiles:
 def _last_lines(root: str) -> dict[str, tuple[Mark, list[int]]]:
     """Return the mark and the signature that were recorded last for each path."""
     lines: list[bytes] = []
-    with suppress(DamagedError), opened(Path(root, RECORD)) as file:
+    with suppress(DamagedError), opened(_record_of(root)) as file:
         start = max(0, os.fstat(file.fileno()).st_size - READ_BYTES_MAX)
-        lines += os.pread(file.fileno(), READ_BYTES_MAX, start).splitlines()
+        lines = os.pread(file.fileno(), READ_BYTES_MAX, start).splitlines()
     last = {}
     for line in lines:
         with suppress(ValueError, TypeError, RecursionError):
@@ -109,7 +134,7 @@ def record_unclosed(root: str, paths: Iterable[str], mark: Mark = Mark.UNCLOSED)
             lines.append(json.dumps(fields if mark is Mark.UNCLOSED else [*fields, mark]))
     if not lines:
         return
-    record = Path(root, RECORD)
+    record = _record_of(root)
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     with suppress(OSError):
         record.parent.mkdir(exist_ok=True)
@@ -119,10 +144,10 @@ def record_unclosed(root: str, paths: Iterable[str], mark: Mark = Mark.UNCLOSED)
 
 def delete_record(root: str) -> None:
     """Delete a directory's record, if it has one."""
-    record = Path(root, RECORD)
+    record = _record_of(root)
     with suppress(OSError):
         record.unlink()
-        record.parent.rmdir()
+        Path(root, ASIDE).rmdir()
 
 
 def _signature(root: str, path: str) -> list[int]:

@@ -36,6 +36,7 @@ from node.watch.shares.registry import Shares
 from node.watch.snapshotter import Snapshotter
 from node.watch.stored_listing import load_listing
 from node.watch.threads import in_thread
+from node.watch.unclosed import search_data_directory
 from node.watch.update import Update
 from node.watch.updater import Updater
 from protocol.effects import Report
@@ -81,6 +82,7 @@ class Watch:
         self._shares = shares
         self._save_registry = save_registry
         self.registration = registration
+        search_data_directory(context.directory)
 
         snapshots = snapshots_of(context.core.streams, registration.name)
         self.writer = streams.open(stream_of(registration.name), _snapshot_to_continue(registration, snapshots))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -46,6 +46,7 @@ class Resumption:
     seconds: float
     force: bool
     say: Callable[[str], None]
+    globs: Sequence[str] = ()  # of `--checkpoints`
 
     def await_records(self) -> KnownRun:
         """Wait until the agent has the other nodes' records, because an existing run would otherwise look new.
@@ -99,7 +100,7 @@ class Resumption:
             if time.monotonic() > until:
                 raise self.unavailable_error(reason_to_wait)
             time.sleep(RETRY_SECONDS)
-        self.report_set_aside(set_aside_torn(self.folder, leave))
+        self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
         return False
 
     def _restore_newest_available(self, leave: Collection[str]) -> Restored | None:

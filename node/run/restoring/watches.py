@@ -13,6 +13,7 @@ from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
 from node.run.writer.lease import Lease
 from node.watch.attempts import recording
+from node.watch.unclosed import use_former_location
 from protocol.streams.summary import command_of
 
 
@@ -57,6 +58,7 @@ class RunWatches:
         )
         response = announce(checkpoints=list(options.resume.globs))
         if response is None:  # an agent of 0.4.0 rejects that argument
+            use_former_location(str(folder))
             response = announce()
         if response:
             lease.on_response(response)
