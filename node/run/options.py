@@ -19,6 +19,7 @@ class ResumeOptions:
     globs: tuple[str, ...] = ()  # select the checkpoints; without any, spore recognizes them
     required: bool = False  # stop a command that saves without having read its checkpoint
     automatic: bool = True  # known trainers resume without an argument
+    anyway: Path | None = None  # a checkpoint that such a trainer gets although its training differs
 
 
 @dataclass(frozen=True, slots=True)

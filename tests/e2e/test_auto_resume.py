@@ -21,14 +21,13 @@ SCENARIOS = (
 )
 # Trains the models a and b in turn with a library of one line, and exports each. The pauses let `spore run` see that.
 TWO_MODELS = """
-import pathlib, sys, time, types
-from spore_auto_resume import ranks, resumption
+import pathlib, sys, time
+from spore_auto_resume import attempt
 for name in "ab":
     path = pathlib.Path(sys.argv[1], name, "step-5.pt")
-    model, find = types.SimpleNamespace(named_parameters=list), lambda _: [resumption.Checkpoint(str(path), 5)]
-    call = resumption.Call("library", model, str(path.parent), str(path.parent), {}, False, find)
     path.parent.mkdir(exist_ok=True)
-    path.read_text() if resumption.begin(call, ranks.Ranks()).checkpoint else path.write_text("state")
+    attempt.report_resuming(path.exists())
+    path.read_text() if path.exists() else path.write_text("state")
     path.with_name("model.pt").write_text("weights")
     time.sleep(1.5)
 sys.exit(3)
@@ -45,6 +44,22 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     assert done.returncode == 0, done.stdout[-5000:]
     assert "cannot resume the trainer" not in done.stdout
     assert "checkpoint-8 (step 8) to the trainer of transformers; --no-auto-resume turns this off" in done.stdout
+
+
+@pytest.mark.parametrize(
+    "scenarios",
+    [
+        pytest.param("directory_listing loader_workers sweep folds stages early_stopping changed_settings", id="short"),
+        pytest.param(
+            "new_trial required_and_anyway again unseeded data_in_files wrappers", id="rest", marks=pytest.mark.soak
+        ),
+    ],
+)
+def test_a_preempted_script_gets_the_results_that_it_gets_alone(tmp_path: Path, scenarios: str) -> None:
+    env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"}
+    command = [TRAINER_PYTHON, ROOT / "tests/trainers/differential.py", tmp_path, *scenarios.split()]
+    done = subprocess.run(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-5000:]
 
 
 def test_saving_an_earlier_model_again_is_not_starting_over(tmp_path: Path) -> None:

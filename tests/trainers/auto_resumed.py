@@ -174,14 +174,16 @@ def sigterm(call):
     code = 0 if call is fit else -signal.SIGTERM  # as without spore
     assert attempt(lambda: call(term=5)) == ([0], [code])
     assert attempt(lambda: call(term=9)) == ([6], [code])
-    assert len(list(Path("out").rglob("preempted-*"))) == (call is fit)
+    assert len(list(Path("out").rglob(".preempted-*"))) == (call is fit)
     assert begins(call) == [10]
 
 
 def two_ranks(call):
     if call is fit:
         assert begins(lambda: fit(die=9, devices=2, strategy="ddp"), ranks=2) == [0]
-        assert attempt(lambda: fit(devices=2, strategy="ddp"), ranks=2) == ([8], [0, 0])
+        assert attempt(lambda: fit(term=9, devices=2, strategy="ddp"), ranks=2) == ([8], [0, 0])
+        assert begins(lambda: fit(die=13, devices=2, strategy="ddp"), ranks=2) == [10]
+        assert begins(fit) == [12]
     else:
         assert attempt(lambda: train(term=5), ranks=2) == ([0], [-signal.SIGTERM] * 2)
         assert attempt(train, ranks=2) == ([6], [0, 0])
@@ -262,11 +264,10 @@ def early_stopping(call):
         ({}, [2, 6]),  # the pause was no early stop
         ({"die": 6}, [6]),
         ({}, [6, 6]),
-        ({"again": "1", "die": 9}, [6]),
-        ({}, [8, 12]),
-        ({"max_steps": 40, "die": 15}, [12]),
-        ({"max_steps": 40}, [14, 18]),
-        ({"max_steps": 40, "lost": 18}, [16, 18]),
+        ({"lost": 6}, [4, 6]),
+        ({"again": "1", "die": 3}, [0]),
+        ({}, [2, 6]),
+        ({"max_steps": 40}, [0, 6]),  # as without spore
         strict=True,
     )
     assert in_turn(script, *plans) == list(expected)

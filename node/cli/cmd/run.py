@@ -84,6 +84,12 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
 @click.option("--require-resume", is_flag=True, help="Stop a command that saves without having read its checkpoint.")
 @click.option("--rehearse", is_flag=True, help="Test on this machine alone whether the command survives a preemption.")
 @click.option("--no-auto-resume", is_flag=True, help="Do not make Transformers and Lightning resume by themselves.")
+@click.option(
+    "--resume-anyway",
+    metavar="PATH",
+    type=UserPath(),
+    help="Pass this checkpoint to a trainer although spore has reported a difference.",
+)
 @click.option("--no-mkdir", is_flag=True, help="Without a checkpoint, start the command without the first DIR.")
 @click.option("--no-log", is_flag=True, envvar="SPORE_NO_LOG", help="Keep neither the output nor the command line.")
 @click.option("--events", metavar="FILE", type=UserPath(dir_okay=False), help="Append the attempt's events as JSON.")
@@ -134,6 +140,7 @@ def run(
     require_resume: bool,
     rehearse: bool,
     no_auto_resume: bool,
+    resume_anyway: Path | None,
     no_mkdir: bool,
     no_log: bool,
     events: Path | None,
@@ -178,7 +185,7 @@ def run(
         launch=launch,
         hosts_seconds=HOSTS_SECONDS if wait is None else wait,
         whole=whole,
-        resume=ResumeOptions(resume_args, checkpoints, require_resume, not no_auto_resume),
+        resume=ResumeOptions(resume_args, checkpoints, require_resume, not no_auto_resume, resume_anyway),
         events=events,
         given=given,
         mkdir=not no_mkdir,

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, RESUMING
+from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, DECLINED, RESUMING
 
 SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
 INJECTED = str(Path(__file__).resolve().with_name("injected"))
@@ -25,6 +25,11 @@ def environment(env: Mapping[str, str], run: str) -> dict[str, str]:
     if env.get("PYTHONPATH"):  # an empty entry would add the current directory
         search_path.append(env["PYTHONPATH"])
     return {"PYTHONPATH": os.pathsep.join(search_path), ATTEMPT_VARIABLE: f"{run}/{secrets.token_hex(8)}"}
+
+
+def has_declined(command_files: Path | None) -> bool:
+    """Whether a training call of the command has started over, and spore has told the user why."""
+    return command_files is not None and (command_files / DECLINED).exists()
 
 
 def is_resuming(command_files: Path | None) -> bool:

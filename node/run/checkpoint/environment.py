@@ -17,7 +17,7 @@ from node.alerts.settings import TO_VARIABLE
 from node.ipc.address import FOLDER_VARIABLE
 from node.run.agent.nodes import TOKEN_VARIABLE
 from node.run.checkpoint import auto_resume
-from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE
+from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWAY_VARIABLE, REQUIRED_VARIABLE, labels
 from node.run.checkpoint.inventory import Checkpoint
 from node.run.options import Options
 from storage.portable.no_follow import FOLDER_FLAGS
@@ -43,7 +43,15 @@ exec "${PYTHON_EXEC:-$(tr '\\0' '\\n' <"/proc/$PPID/cmdline" | head -n 1)}" "$@"
 
 def inherited() -> dict[str, str]:
     """Return this process's variables for the command, without secrets that it might print, and without stale paths."""
-    own = (TOKEN_VARIABLE, TO_VARIABLE, RESUME_VARIABLE, LIST_VARIABLE, AGAIN_VARIABLE)
+    own = (
+        TOKEN_VARIABLE,
+        TO_VARIABLE,
+        RESUME_VARIABLE,
+        LIST_VARIABLE,
+        AGAIN_VARIABLE,
+        ANYWAY_VARIABLE,
+        REQUIRED_VARIABLE,
+    )
     return {key: value for key, value in os.environ.items() if key not in own}
 
 
@@ -63,6 +71,10 @@ def command_environment(
         variables[RESUME_VARIABLE] = str(checkpoint.absolute)
     if options.again:
         variables[AGAIN_VARIABLE] = "1"
+    if options.resume.required:
+        variables[REQUIRED_VARIABLE] = "1"
+    if options.resume.anyway is not None:
+        variables[ANYWAY_VARIABLE] = os.path.realpath(options.resume.anyway)
     if not options.resume.automatic:
         variables[AUTOMATIC_VARIABLE] = "0"
     variables |= auto_resume.environment(inherited() | variables, options.name)
@@ -92,6 +104,11 @@ class CommandFiles:
         if self.folder is not None:
             shutil.rmtree(self.folder, ignore_errors=True)
         self._lock.close()
+
+    def index_labels(self, options: Options) -> None:
+        """Read the restored checkpoints' labels for automatic resume. Call this before the agent observes reads."""
+        if self.folder is not None and options.resume.automatic:
+            labels.write_index(options.folders, self.folder)
 
     def wrap_workers(self) -> bool:
         """Make torchrun start its workers through a script that adds the current checkpoint. Returns if it will."""

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import subprocess
 import sys
 import zipfile
+from dataclasses import asdict, replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from node.run.checkpoint import auto_resume
-from node.run.checkpoint.environment import command_environment
-from node.run.checkpoint.injected.spore_auto_resume import lightning, records, resumption
+from node.run.checkpoint.environment import CommandFiles
+from node.run.checkpoint.injected.spore_auto_resume import data, labels, records, resumption
+from node.run.checkpoint.injected.spore_auto_resume.choice import Limit
 from node.run.checkpoint.injected.spore_auto_resume.identity import Identity, identify
 from node.run.checkpoint.injected.spore_auto_resume.ranks import Ranks
 from tests.support.folders import write_folder
@@ -70,13 +74,20 @@ class Attempts:
 
     def next(self) -> None:
         self._number += 1
-        self._monkeypatch.setenv("SPORE_ATTEMPT", f"run7/{self._number}")
+        self._monkeypatch.setenv("SPORE_ATTEMPT", f"run7/{self._number}{os.urandom(8).hex()}")
 
-    def call(self, settings: str, finishes: bool = False) -> str:
-        record, _ = records.claim(self._directory, Identity("model", settings))
-        if finishes:
-            records.finish(self._directory, record)
-        return record.id
+    def call(self, rate: str = "1", command: str = "train", saves: int = 0, steps: int = 20) -> int:
+        """Make a call that saves at one step, and return the step at which it began."""
+        label = labels.Label(essentials={"rate": rate}, details={"command": command})
+        call = resumption.Call(str(self._directory), label, Limit(steps, math.inf), Identity("model", rate))
+        begun = resumption.begin("library", lambda: call, Ranks())
+        if saves:
+            self.save(f"{begun.label.trainer}.ckpt", replace(begun.label, step=saves).text())
+        return begun.checkpoint.label.step if begun.checkpoint else 0
+
+    def save(self, name: str, text: str) -> None:
+        with zipfile.ZipFile(self._directory / name, "w") as archive:
+            archive.writestr("archive/data.pkl", text)
 
     def identity(self, output: str) -> Identity:
         return identify("library", SimpleNamespace(named_parameters=list), str(self._directory / output), {})
@@ -87,70 +98,98 @@ def attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Attempts:
     return Attempts(tmp_path, monkeypatch)
 
 
-@pytest.mark.parametrize("finishes", [False, True])
-def test_other_settings_continue_only_an_unfinished_call(attempts: Attempts, finishes: bool) -> None:
-    first = attempts.call("seed 1", finishes)
-    attempts.next()
-    assert (attempts.call("seed 2") == first) is not finishes
-
-
-@pytest.mark.parametrize("again", [False, True])
-def test_an_early_stop_outlasts_preempted_attempts_unless_the_user_passes_again(
-    attempts: Attempts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, again: bool
+@pytest.mark.parametrize("step", [6, 20])
+def test_a_call_with_an_overridden_setting_starts_over(
+    attempts: Attempts, capsys: pytest.CaptureFixture[str], step: int
 ) -> None:
-    identity = Identity("model", "same")
-    first, _ = records.claim(tmp_path, identity)
-    records.finish(tmp_path, first, stop_step=6, step_limit=20)
-    options = SimpleNamespace(name="run7", folders=[tmp_path], again=again, resume=SimpleNamespace(automatic=True))
-    for _ in range(2):
-        for name, value in command_environment(options, tmp_path, None, SimpleNamespace(variables={})).items():
-            monkeypatch.setenv(name, value)
-        record, _ = records.claim(tmp_path, identity)
-        assert (record.id, record.finished, record.stop_step) == (first.id, not again, None if again else 6)
-
-
-def test_calls_with_different_settings_keep_their_ids_in_any_order(attempts: Attempts) -> None:
-    first, second = attempts.call("seed 1"), attempts.call("seed 2")
+    attempts.call(rate="1", saves=step)
     attempts.next()
-    assert attempts.call("seed 3") not in (first, second)
-    assert (attempts.call("seed 2"), attempts.call("seed 1")) == (second, first)
+    assert attempts.call(rate="2") == 0
+    assert "rate was 1 and is now 2" in capsys.readouterr().err
 
 
-def test_calls_that_cannot_be_told_apart_never_share_an_id(attempts: Attempts) -> None:
-    ids = [attempts.call("same", finishes=True), attempts.call("same")]
+@pytest.mark.parametrize(("step", "beginning"), [(6, 6), (20, 0)])
+def test_another_detail_continues_a_call_only_if_steps_remain(attempts: Attempts, step: int, beginning: int) -> None:
+    attempts.call(saves=step)
     attempts.next()
-    assert len({*ids, attempts.call("same"), attempts.call("same")}) == 4
+    assert attempts.call(command="train --alpha 2") == beginning
 
 
-@pytest.mark.parametrize("damage", [b"", b"[]", b"{}", b"7", b"\xff"])
-def test_a_damaged_record_is_ignored(attempts: Attempts, tmp_path: Path, damage: bytes) -> None:
-    first = attempts.call("same")
-    (tmp_path / records.RECORDS / f"{first}.json").write_bytes(damage)
-    attempts.next()
-    assert attempts.call("same") != first
-
-
-@pytest.mark.parametrize(
-    ("steps", "chosen"),
-    [
-        ({"preempted-step=6": 6, "best": 100}, "best"),
-        ({"preempted-step=6": 6, "best": 6}, "preempted-step=6"),
-        ({"preempted-step=6": 6, "best": 4}, "preempted-step=6"),
-        ({"preempted-step=6": 6, "best": 8, "last": 4}, "best"),
-        ({"preempted-step=6": 6, "best": 12, "last": 8}, "last"),
-    ],
-)
-def test_lightnings_save_after_sigterm_is_passed_only_while_it_is_the_newest(
-    attempts: Attempts, tmp_path: Path, steps: dict[str, int], chosen: str
+def test_again_repeats_each_finished_call_once_although_it_is_preempted(
+    attempts: Attempts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model = SimpleNamespace(named_parameters=list)
-    call = resumption.Call("lightning", model, str(tmp_path), str(tmp_path), {}, False, lightning.find)
-    label = resumption.begin(call, Ranks()).label
-    for name, step in steps.items():
-        with zipfile.ZipFile(tmp_path / f"{name}.ckpt", "w") as archive:
-            archive.writestr("archive/data.pkl", f"trainer {label} at step {step}.")
+    attempts.call("1", saves=20)
+    attempts.call("2", saves=20)
     attempts.next()
-    assert Path(resumption.begin(call, Ranks()).checkpoint.path).stem == chosen
+    monkeypatch.setenv("SPORE_AGAIN", "1")
+    assert attempts.call("1", saves=6) == 0
+    attempts.next()
+    monkeypatch.delenv("SPORE_AGAIN")
+    assert (attempts.call("1"), attempts.call("2")) == (6, 0)
+
+
+@pytest.mark.parametrize("difference", ["rate", "command"])
+def test_the_calls_of_a_sweep_keep_their_checkpoints_in_any_order(attempts: Attempts, difference: str) -> None:
+    attempts.call(**{difference: "1"}, saves=5)
+    attempts.call(**{difference: "2"}, saves=6)
+    attempts.next()
+    assert [attempts.call(**{difference: value}) for value in "321"] == [0, 6, 5]
+
+
+def test_calls_that_cannot_be_told_apart_never_share_a_checkpoint(attempts: Attempts) -> None:
+    assert (attempts.call(saves=20), attempts.call(saves=6)) == (0, 0)
+    attempts.next()
+    assert (attempts.call(), attempts.call()) == (0, 0)
+
+
+@pytest.mark.parametrize("damage", [None, b"", b"[]", b"{}", b"7", b"\xff"])
+def test_a_whole_record_of_0_4_0_resumes_only_the_same_call(
+    attempts: Attempts, tmp_path: Path, damage: bytes | None
+) -> None:
+    record = json.dumps(asdict(Identity("model", "1"))).encode()
+    write_folder(tmp_path / records.RECORDS, {"ab12.json": record if damage is None else damage})
+    attempts.save("preempted-step=6.ckpt", "trainer ab12 at step 6.")
+    assert (attempts.call("2"), attempts.call("1")) == (0, 6 if damage is None else 0)
+
+
+def test_choosing_opens_no_restored_checkpoint(
+    attempts: Attempts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts.call(saves=6)
+    attempts.next()
+    files = CommandFiles()
+    files.index_labels(SimpleNamespace(folders=[tmp_path], resume=SimpleNamespace(automatic=True)))
+    monkeypatch.setenv("SPORE_CHECKPOINTS_FILE", files.variables["SPORE_CHECKPOINTS_FILE"])
+    monkeypatch.delattr(zipfile, "ZipFile")
+    assert attempts.call() == 6
+    files.close()
+
+
+def test_a_dataset_is_known_by_its_files_content_and_no_stream_is_consumed(tmp_path: Path) -> None:
+    stream = iter(range(3))
+    digests = []
+    for name, content in (("here", b"1"), ("moved", b"1"), ("edited", b"2")):
+        write_folder(tmp_path / name, {"rows.csv": content})
+        digests.append(data.digest_of(SimpleNamespace(root=tmp_path / name, stream=stream, num_workers=len(name))))
+    assert digests[0] == digests[1] != digests[2]
+    assert list(stream) == [0, 1, 2]
+
+
+AGENT = b"""
+class BaseAlgorithm:
+    num_timesteps, _total_timesteps = 4, 10
+    load = classmethod(lambda cls, path: cls())
+    def _setup_learn(self, total_timesteps, reset_num_timesteps=True):
+        print(total_timesteps)
+"""
+
+
+@pytest.mark.parametrize(("path", "budget"), [("os.environ['SPORE_RESUME_FROM']", 6), ("'best.zip'", 10)])
+def test_an_agent_keeps_its_count_only_if_spore_passed_its_file(tmp_path: Path, path: str, budget: int) -> None:
+    write_folder(tmp_path / "site", {"stable_baselines3/common/base_class.py": AGENT})
+    code = f"import os, stable_baselines3.common.base_class as m; m.BaseAlgorithm.load({path})._setup_learn(10)"
+    done = python(code, tmp_path, PYTHONPATH=str(tmp_path / "site"), SPORE_RESUME_FROM=str(tmp_path / "best.zip"))
+    assert int(done.stdout) == budget
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,14 @@
 This module loads at the start of every Python process of the command, so it imports the others only when needed.
 
     attempt                 the run's directories, and messages to the user
-    identity                describes a training call, so that a later attempt recognizes it
-    records                 gives each training call the id with which its checkpoints are labeled
+    description             describes a training call, with `identity` (its place in the script), `weights` and `data`
+    labels                  reads that description from checkpoints, and `records` from the files of 0.4.0
+    claims                  lists the calls of this attempt
+    choice                  decides whether a checkpoint is a call's own
     ranks                   lets the processes of a distributed job decide together
-    resumption              chooses a checkpoint, whatever the library
+    resumption              begins and ends a call, whatever the library
+    stoppers, replay        restore state that the libraries do not
+    workers                 keeps a data loader alive for the save after SIGTERM
     huggingface, lightning  patch one library each
     stable_baselines        keeps the step count of an agent that the script loads itself
 """
@@ -26,10 +30,15 @@ if TYPE_CHECKING:
 
 ATTEMPT_VARIABLE = "SPORE_ATTEMPT"  # the run's name, a slash, and a word that is new in each attempt
 AGAIN_VARIABLE = "SPORE_AGAIN"  # "1" under `spore run --again`
+REQUIRED_VARIABLE = "SPORE_REQUIRE_RESUME"  # "1" under `spore run --require-resume`
+ANYWAY_VARIABLE = "SPORE_RESUME_ANYWAY"  # the real path that `spore run --resume-anyway` names
+DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has warned that a training call starts over
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 
-# The module that defines each library's trainer, and the module of this package that patches it.
+# A library's module, and the module of this package that patches it.
 PATCHES = {
+    "torch": "weights",
+    "torch.utils.data._utils.signal_handling": "workers",
     "transformers.trainer": "huggingface",
     "lightning.pytorch.trainer.trainer": "lightning",
     "pytorch_lightning.trainer.trainer": "lightning",

@@ -23,9 +23,14 @@ def attempt_id() -> str:
     return f"{word}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
 
 
-def runs_again() -> bool:
-    """Whether the user has passed `--again` to `spore run`."""
-    return os.environ.get(AGAIN_VARIABLE) == "1"
+def runs_again(since: str = "") -> bool:
+    """Whether `--again` has restarted the run with this attempt, and `since` is the id of an earlier one."""
+    return os.environ.get(AGAIN_VARIABLE) == "1" and since.partition("-")[0] != attempt_id().partition("-")[0]
+
+
+def attempt_file(name: str) -> Path:
+    """Return a path in the attempt's temporary directory. If there is none, using the path raises OSError."""
+    return Path(os.path.dirname(os.environ.get("SPORE_CHECKPOINTS_FILE", "")) or os.devnull, name)
 
 
 def run_directories() -> list[Path]:
@@ -47,8 +52,8 @@ def report_resuming(is_resuming: bool) -> None:
     A script may train several models, and resume one from a checkpoint other than the run's newest. Without this
     marker, that call's saves would look as if the command had started over.
     """
-    with suppress(OSError, KeyError):
-        marker = Path(os.environ["SPORE_CHECKPOINTS_FILE"]).with_name(RESUMING)
+    with suppress(OSError):
+        marker = attempt_file(RESUMING)
         if is_resuming:
             marker.touch()
         else:

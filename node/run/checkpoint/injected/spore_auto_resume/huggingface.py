@@ -7,29 +7,35 @@ transformers/trainer.py).
 
 from __future__ import annotations
 
+import dis
 import inspect
-import json
+import math
 import os
 import re
 import signal
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from functools import wraps
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, replace
+from functools import partial, wraps
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
+from . import data, description, identity, workers
 from .attempt import say, warn_unsupported
+from .choice import Limit
+from .labels import KEY
 from .ranks import Ranks, meet
-from .resumption import Call, Checkpoint, Resumption, begin, paths_named
+from .resumption import Call, Resumption, begin
+from .stoppers import Stoppers
 
 LIBRARY = "transformers"
 MAJOR_VERSIONS = ("4", "5")
-LABEL = "spore"
-INCOMPLETE = "checkpoint-is-incomplete.txt"  # transformers/trainer_jit_checkpoint.py
-OPTIMIZER_STATES = ("*optimizer*", "global_step*")  # the second is DeepSpeed's
-SETTINGS = ("seed", "data_seed", "learning_rate", "weight_decay", "warmup_steps", "lr_scheduler_type")
+ARGUMENT = "resume_from_checkpoint"
+OLD_SETTINGS = ("seed", "data_seed", "learning_rate", "weight_decay", "warmup_steps", "lr_scheduler_type")  # of 0.4.0
+
+# The arguments whose effect is stored in the optimizer, the scheduler, the generators or the best score.
+_OVERRIDDEN = re.compile(r"seed|learning_rate|(^|_)lr(_|$)|weight_decay|^adam_|^optim|^warmup|for_best|is_better")
 
 
 def patch(module: Any) -> None:
@@ -54,16 +60,15 @@ def patch(module: Any) -> None:
         """
         callback = None
         if trial is None:  # a hyperparameter search manages the checkpoints of its trials
-            has_chosen = resume_from_checkpoint is not None or named.get("model_path") is not None
-            callback = _prepare(self, has_chosen, callback_class)
+            callback = _prepare(self, named.get("model_path") or resume_from_checkpoint, callback_class)
         if callback is None:
             return original(self, resume_from_checkpoint, trial, *rest, **named)
         if callback.resumption.checkpoint is not None:
             resume_from_checkpoint = callback.resumption.checkpoint.path
         self.add_callback(callback)
         try:
-            with _no_steps_after_the_last(self, callback):
-                return original(self, resume_from_checkpoint, trial, *rest, **named)
+            with workers.protected(), _intercepted(module, self, callback):
+                return callback.with_whole_loss(original(self, resume_from_checkpoint, trial, *rest, **named))
         finally:
             self.pop_callback(callback_class)
             callback.restore_signal()
@@ -72,70 +77,99 @@ def patch(module: Any) -> None:
 
 
 @contextmanager
-def _no_steps_after_the_last(trainer: Any, callback: _Callback) -> Iterator[None]:
-    """Keep a trainer that is resumed at its last step from making another, as it tests the count only after a step.
-
-    Version 5 runs an epoch in `_run_epoch`. Version 4 stops if `get_batch_samples` returns no batches.
-    """
-    name = "_run_epoch" if hasattr(trainer, "_run_epoch") else "get_batch_samples"
-    nothing: Any = None if name == "_run_epoch" else ([], None)
-    if callback.resumption.checkpoint is None or not hasattr(trainer, name) or name in vars(trainer):
+def _intercepted(module: Any, trainer: Any, callback: _Callback) -> Iterator[None]:
+    """Route some of the trainer's operations through the callback, for the length of one call."""
+    is_version_5 = hasattr(trainer, "_run_epoch")
+    wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
+        (trainer, "_run_epoch" if is_version_5 else "get_batch_samples", callback.unless_complete),
+        (trainer, "_maybe_log_save_evaluate", callback.note_loss),
+        (trainer, "_save_checkpoint", callback.save),
+        (trainer, "_push_from_checkpoint", callback.unless_extra),
+        (trainer, "_rotate_checkpoints", callback.rotate),  # version 4
+        (module, "rotate_checkpoints", callback.rotate),
+    ]
+    with ExitStack() as undo:
+        for owner, name, wrapper in wrappers:
+            if original := getattr(owner, name, None):
+                if name in vars(owner):
+                    undo.callback(setattr, owner, name, original)
+                else:
+                    undo.callback(delattr, owner, name)
+                setattr(owner, name, partial(wrapper, original))
         yield
-        return
-    original = getattr(trainer, name)
-
-    def unless_complete(*positional: Any, **named: Any) -> Any:
-        """Call the library's method, unless the trainer has already made its last step."""
-        return nothing if callback.is_complete(trainer.state) else original(*positional, **named)
-
-    setattr(trainer, name, unless_complete)
-    try:
-        yield
-    finally:
-        delattr(trainer, name)
 
 
-def _prepare(trainer: Any, script_has_chosen: bool, callback_class: type[_Callback]) -> _Callback | None:
+def _prepare(trainer: Any, script_choice: object, callback_class: type[_Callback]) -> _Callback | None:
     """Decide what a trainer resumes from, and return the callback for it. None leaves the trainer as it is.
 
     An error is only a warning, because spore must not make the script fail.
     """
     try:
-        args = trainer.args
         # Wait for the other ranks, because all must resume from the checkpoint that the first one chooses.
-        ranks = meet(args.world_size)
-        if args.save_only_model and ranks.rank == 0:
+        ranks = meet(trainer.args.world_size)
+        if trainer.args.save_only_model and ranks.rank == 0:
             say("warning: with save_only_model, the trainer's checkpoints lack the state that it needs to resume")
-        settings = {name: getattr(args, name, None) for name in SETTINGS}
-        settings["base"] = getattr(trainer.model, "name_or_path", None)
-        call = Call(LIBRARY, trainer.model, args.output_dir, args.output_dir, settings, script_has_chosen, find)
-        resumption = begin(call, ranks)
+        resumption = begin(LIBRARY, partial(_describe, trainer, script_choice), ranks)
+        return None if resumption is None else callback_class(resumption, ranks, trainer)
     except Exception as error:
         warn_unsupported(LIBRARY, error)
         return None
-    return None if resumption is None else callback_class(resumption, ranks, trainer.callback_handler.callbacks)
 
 
-def find(label: str) -> Iterator[Checkpoint]:
-    """Yield the resumable checkpoints in the run's directories that the training call with this label wrote."""
-    for path in paths_named(re.compile(r"checkpoint-[0-9]+").fullmatch):
-        with suppress(OSError, ValueError, TypeError, KeyError):
-            state = json.loads((path / "trainer_state.json").read_bytes())
-            if state["stateful_callbacks"][LABEL]["trainer"] == label and _is_resumable(path):
-                yield Checkpoint(str(path), int(state["global_step"]))
+def _describe(trainer: Any, script_choice: object) -> Call:
+    args = trainer.args
+    model = trainer.model
+    dataset = trainer.train_dataset
+    loss = getattr(trainer, "loss", None)  # of Sentence Transformers
+    label = description.describe(model, args.output_dir, [trainer, trainer.data_collator, loss])
+    arguments = {name: getattr(args, name, None) for name in args.__dataclass_fields__}
+    for name, value in description.settings(arguments).items():
+        (label.essentials if _OVERRIDDEN.search(name) else label.details)[name] = value
+    if not hasattr(trainer, "_run_epoch"):  # version 4 takes the batch size from the checkpoint
+        label.essentials["per_device_train_batch_size"] = str(args.per_device_train_batch_size)
+    configuration = getattr(getattr(model, "config", None), "__dict__", {})
+    public = {name: value for name, value in configuration.items() if not name.startswith("_")}
+    objects = {
+        "the training data": data.digest_of(trainer.get_train_dataloader if dataset is None else dataset),
+        "the evaluation data": data.digest_of(trainer.eval_dataset if args.metric_for_best_model else None),
+        "the adapter": getattr(model, "peft_config", None),
+        "the loss": [loss, description.scalars(loss), getattr(trainer, "compute_loss_func", None)],
+        "the optimizer": [trainer.optimizer, trainer.lr_scheduler, getattr(trainer, "optimizer_cls_and_kwargs", None)],
+        "DeepSpeed's optimizer": _deepspeed_optimization(args),
+    }
+    label.essentials.update(description.settings(objects) | description.settings(public, "the model's "))
+    label.essentials.update(description.optimization([trainer.optimizer], [trainer.lr_scheduler]))
+    stopping = Stoppers(trainer.callback_handler.callbacks).settings()
+    (label.essentials if args.restore_callback_states_from_checkpoint else label.details).update(stopping)
+    label.details.update(description.settings(description.scalars(trainer.data_collator), "the collator's "))
+    old_settings = {name: getattr(args, name, None) for name in OLD_SETTINGS}
+    old_settings["base"] = getattr(model, "name_or_path", None)
+    old_identity = identity.identify(LIBRARY, model, args.output_dir, old_settings)
+    limit = Limit(args.max_steps, math.inf) if args.max_steps > 0 else Limit(math.inf, args.num_train_epochs)
+    return Call(args.output_dir, label, limit, old_identity, script_choice, _own_resume_logic(trainer))
 
 
-def _is_resumable(path: Path) -> bool:
-    """Whether a checkpoint has optimizer state, and the Trainer has not marked it as incomplete."""
-    has_optimizer = any(any(path.glob(pattern)) for pattern in OPTIMIZER_STATES)
-    return has_optimizer and not (path / INCOMPLETE).exists()
+def _deepspeed_optimization(args: Any) -> list[object]:
+    configuration = getattr(getattr(args, "hf_deepspeed_config", None), "config", {})
+    return [configuration.get("optimizer"), configuration.get("scheduler")]
 
 
-def _has_lost_patience(callback: Any) -> bool:
-    """Whether this is an `EarlyStoppingCallback` that stops the trainer (transformers/trainer_callback.py)."""
-    patience = getattr(callback, "early_stopping_patience", None)
-    counter = getattr(callback, "early_stopping_patience_counter", None)
-    return isinstance(patience, int) and isinstance(counter, int) and counter >= patience
+def _own_resume_logic(trainer: Any) -> str:
+    """Name a wrapper that must see the checkpoint itself, or return "". One that only passes it on need not.
+
+    Axolotl's ReLoRA loads its merged weights only if its own option names the checkpoint.
+    """
+    if any("relora" in type(each).__name__.lower() for each in trainer.callback_handler.callbacks):
+        return "ReLoRA has its own resume logic"
+    for frame in identity.callers():
+        code = frame.f_code
+        if code.co_varnames[:1] != ("self",) or frame.f_locals.get("self") is not trainer:
+            continue
+        loads = [each for each in dis.get_instructions(code) if re.search("LOAD_(FAST|DEREF)", each.opname)]
+        uses = sum(str(each.argval).count(ARGUMENT) for each in loads)
+        if uses > 1 or (uses == 0 and ARGUMENT in code.co_consts):
+            return f"{type(trainer).__name__}.{code.co_name} has its own resume logic"
+    return ""
 
 
 class _Callback:
@@ -144,46 +178,92 @@ class _Callback:
     Stopping the loop instead would make the script go on as if the model were trained.
     """
 
-    def __init__(self, resumption: Resumption, ranks: Ranks, callbacks: list[Any]) -> None:
+    def __init__(self, resumption: Resumption, ranks: Ranks, trainer: Any) -> None:
         self.resumption = resumption
         self._ranks = ranks
-        self._callbacks = callbacks  # the trainer's
+        self._trainer = trainer
         self._pid = os.getpid()
         self._handles_signal = self._is_signalled = self._script_handles_signal = False
-        self._stop_step: int | None = None  # the step at which early stopping ends the call
+        self._loaded = resumption.checkpoint.label if resumption.checkpoint else resumption.label
+        self._stoppers = Stoppers(trainer.callback_handler.callbacks)
+        self._is_extra = False  # the next save is not on the script's schedule
+        self._saved_step = 0
+        self._unlogged_loss: Any = 0.0
+        self._earlier_loss: float | None = None  # the sum over the steps of earlier attempts, if it is known
 
-    def is_complete(self, state: Any) -> bool:
-        """Whether the trainer has reached its step limit, or the step at which early stopping has ended the call."""
-        return bool(state.global_step >= state.max_steps) or self._is_at_stop_step(state)
+    def _is_complete(self) -> bool:
+        """Whether the trainer was resumed at its step limit, or where early stopping had ended the call."""
+        return self._loaded.has_stopped or 0 < self._trainer.state.max_steps <= self._loaded.step
 
-    def _is_at_stop_step(self, state: Any) -> bool:
-        return self._stop_step is not None and state.global_step >= self._stop_step
+    def unless_complete(self, original: Any, *positional: Any, **named: Any) -> Any:
+        """Keep a complete call from making another step, as the trainer tests the count only after a step.
 
-    def _recall_early_stop(self, state: Any) -> None:
-        """End a resumed call where early stopping ended it in an earlier attempt, unless its step limit was raised.
-
-        The trainer forgets the stop (`CallbackHandler.on_train_begin` in transformers/trainer_callback.py). If the
-        checkpoint is older than the stop, the trainer repeats the steps in between.
+        Version 5 runs an epoch in `_run_epoch`. Version 4 stops if `get_batch_samples` returns no batches.
         """
-        record = self.resumption.record
-        if record.stop_step is None:
-            return
-        if self.resumption.checkpoint is not None and state.max_steps <= record.step_limit:
-            self._stop_step = record.stop_step
-            if self._ranks.rank == 0:
-                say(f"the trainer ends at step {record.stop_step}, where it stopped early before; --again trains on")
-        elif self._ranks.rank == 0:
-            self.resumption.reopen()
+        return ([], None) if self._is_complete() else original(*positional, **named)
+
+    def unless_extra(self, original: Any, *positional: Any, **named: Any) -> Any:
+        """Leave out an operation that follows a save, if the script has not asked for that save."""
+        return None if self._is_extra else original(*positional, **named)
+
+    def rotate(self, original: Any, *positional: Any, **named: Any) -> Any:
+        """Delete old checkpoints as if spore had never caused a save."""
+        self.resumption.delete_extra_saves()
+        return self.unless_extra(original, *positional, **named)
+
+    def note_loss(self, original: Any, tr_loss: Any, *positional: Any, **named: Any) -> Any:
+        """Keep the tensor in which the trainer sums the losses since its last log entry."""
+        self._unlogged_loss = tr_loss
+        return None if self._is_complete() else original(tr_loss, *positional, **named)
+
+    def save(self, original: Any, *positional: Any, **named: Any) -> Any:
+        """Save a checkpoint with the call's label."""
+        trainer = self._trainer
+        state: dict[str, Any] = {"stoppers": self._stoppers.state()}
+        if self._earlier_loss is not None:
+            state["loss"] = self._earlier_loss + trainer._total_loss_scalar + float(self._unlogged_loss)
+        has_stopped = bool(trainer.control.should_training_stop) and self._stoppers.have_lost_patience()
+        label = replace(self.resumption.label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
+        trainer.state.stateful_callbacks[KEY] = asdict(label)
+        return original(*positional, **named)
+
+    def with_whole_loss(self, output: Any) -> Any:
+        """Return the mean loss of all steps, by which a sweep may rank its calls. The trainer counts only new steps."""
+        if not self._earlier_loss or not hasattr(output, "training_loss"):
+            return output
+        loss = (self._earlier_loss + self._trainer._total_loss_scalar) / output.global_step
+        for metrics in (output.metrics, *self._trainer.state.log_history[-1:]):
+            metrics["train_loss"] = loss
+        return output._replace(training_loss=loss)
+
+    def _restore(self, args: Any, state: Any) -> None:
+        """Restore the callbacks' state, and undo the checkpoint's override of the intervals for logs and saves.
+
+        `_load_callback_state` would replace the script's callback objects, and override their arguments.
+        """
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, import_module("transformers.trainer_callback").ExportableState):
+                saved = state.stateful_callbacks.setdefault(type(callback).__name__, {})
+                if isinstance(saved, dict):  # a list does not say which of several objects an entry is for
+                    vars(callback).update(saved.get("attributes", {}))
+        self._stoppers.restore(self._loaded.state.get("stoppers", []))
+        for name in ("logging_steps", "eval_steps", "save_steps"):  # as in `TrainerState.compute_steps`
+            if (interval := getattr(args, name)) is not None:
+                setattr(state, name, math.ceil(state.max_steps * interval) if interval < 1 else interval)
+        for name in self._loaded.needs:
+            state.best_model_checkpoint = self.resumption.own_path(os.path.join(args.output_dir, name))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Label the checkpoints. Take over SIGTERM only if all ranks can save, and the script has no handler for it.
+        """Complete the restore. Take over SIGTERM only if all ranks can save, and the script has no handler for it.
 
         The handler delays the signal until the trainer has saved, so that a preemption loses no steps. All ranks must
         agree, because they then check for the signal together at each step.
         """
-        state.stateful_callbacks[LABEL] = {"trainer": self.resumption.label}
-        self._recall_early_stop(state)
-        if self._is_at_stop_step(state):
+        state.stateful_callbacks[KEY] = asdict(self.resumption.label)
+        self._earlier_loss = self._loaded.state.get("loss") if state.global_step else 0.0
+        if self.resumption.checkpoint is not None:
+            self._restore(args, state)
+        if self._is_complete():
             control.should_training_stop = True
         self._script_handles_signal = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
         saves = args.save_strategy != "no" and not args.save_only_model
@@ -203,19 +283,16 @@ class _Callback:
         return self._handles_signal and self._ranks.any(self._is_signalled, args.device)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """After SIGTERM, make the trainer save now, whatever its schedule is. Also repeat an early stop."""
-        if self._must_stop(args):
+        """After SIGTERM, save now. An epoch's last step waits for the evaluation, which a resumed trainer omits."""
+        if not (float(state.epoch).is_integer() or control.should_training_stop):
+            self.on_epoch_end(args, state, control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """After SIGTERM, make the trainer save now, whatever its schedule is."""
+        may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
+        self._is_extra = self._must_stop(args) and not may_save and state.global_step != self._saved_step
+        if self._is_extra:
             control.should_save = True
-        if self._is_at_stop_step(state):
-            control.should_training_stop = True
-
-    def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Note a stop by `EarlyStoppingCallback`. The script's callbacks have run before this one.
-
-        A script that stops for another reason, such as a time limit or a signal, expects the next attempt to continue.
-        """
-        if control.should_training_stop and any(map(_has_lost_patience, self._callbacks)):
-            self._stop_step = state.global_step
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Once the save after SIGTERM is complete, deliver the signal, which ends the process.
@@ -223,6 +300,7 @@ class _Callback:
         The signal was delayed only for this save. A script that went on would train on a machine that is about to be
         lost.
         """
+        self._saved_step = state.global_step
         if self._must_stop(args):  # this also waits until all ranks have written their files
             if self._ranks.rank == 0:
                 say(f"the trainer saved step {state.global_step} after SIGTERM")
@@ -232,10 +310,11 @@ class _Callback:
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Record the call as finished, unless a signal may have ended it before its last step."""
-        may_be_preempted = self._script_handles_signal and state.global_step < state.max_steps
-        is_interrupted = (may_be_preempted or self._is_signalled) and not self._is_at_stop_step(state)
-        if self._ranks.rank == 0 and not is_interrupted:
-            self.resumption.finish(self._stop_step, state.max_steps)
+        if self.resumption.checkpoint is not None and self._is_complete():
+            self._trainer._load_rng_state(self.resumption.checkpoint.path)  # for the script's next model
+        has_ended = state.global_step >= state.max_steps or self._stoppers.have_lost_patience()
+        if self._ranks.rank == 0 and (has_ended or not (self._script_handles_signal or self._is_signalled)):
+            self.resumption.finish(has_ended)
 
     def restore_signal(self) -> None:
         """Remove the handler, unless the script has replaced it, and deliver a SIGTERM that it has caught."""

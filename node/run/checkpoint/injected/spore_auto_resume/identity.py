@@ -1,4 +1,4 @@
-"""Describes a training call, so that a later attempt can tell it from the script's other training calls."""
+"""Finds a training call's place in its script, and removes from names what differs between attempts."""
 
 from __future__ import annotations
 
@@ -27,35 +27,64 @@ _VARYING = re.compile(
 )
 # A number in a directory's name may count the starts, unless a word says that it identifies a model.
 _NUMBER = re.compile(r"((?:seed|fold|split|stage|phase|round|task|trial|model)[-_=]?[0-9]+)|[0-9]+")
+# The names of settings for the length, the reports and the hardware of a training.
+_INCIDENTAL = re.compile(
+    r"(?<![a-z])(?:(?:max|num|n|total|train)[-_](?:steps|epochs?)|logs?[-_](?:dir|every|level|on|interval|freq)|logging"
+    r"|logger|logdir|report|verbose|quiet|tqdm|progress|wandb|hub|save|(?:out|output|root|work|run|ckpt)[-_]?(?:dir|path)"
+    r"|(?:run|exp|experiment|job)[-_](?:name|id)|resume|cache|workers|proc|pin[-_]memory|prefetch|devices|gpus?|nodes"
+    r"|accelerator|(?:local|global)[-_]rank|world[-_]size|fused|foreach|ddp|host|port|pid|timestamp|start[-_]time"
+    r"|transformers_version|peft_version|name_or_path)(?![a-z])|(?:^|--|\.)(?:steps|epochs|device|training|out|output)$",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True)
 class Identity:
-    """Two digests. Calls with different `model`s never share checkpoints; `settings` may change between attempts."""
+    """The two digests by which 0.4.0 recorded a call."""
 
     model: str
     settings: str
 
 
 def identify(library: str, model: Any, output: str, settings: Mapping[str, Any]) -> Identity:
-    """Describe the call that is on the stack. It trains the torch module `model`, and saves below `output`.
-
-    A later attempt compares the result with its records, so that each call resumes only from its own checkpoints. Calls
-    that differ in a `fixed` part train different models, and never share checkpoints. The `changeable` parts tell
-    similar calls apart, but the user may edit them between attempts.
-    """
-    frames = list(_callers())
-    output = _without_varying(str(Path(output).resolve()))
-    numberless_output = _NUMBER.sub(lambda found: found[1] or "#", output)
-    loops = [variable for frame in frames for variable in _loop_variables(frame)]
-    fixed = [run_name(), library, type(model).__name__, _parameters(model), numberless_output, loops]
-    lines = [_source_line(frame) for frame in frames if _is_users(frame.f_code.co_filename)]
+    """Describe the call that is on the stack exactly as 0.4.0 did. It trains `model`, and saves below `output`."""
+    frames = list(callers())
+    output, numberless_output = output_names(output)
+    fixed = [run_name(), library, type(model).__name__, _parameters(model), numberless_output, loops(frames)]
     command = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
-    changeable = [output, lines, [_simplified(word) for word in command], _simplified(settings)]
-    return Identity(_digest(fixed), _digest(changeable))
+    changeable = [output, lines(frames), [_simplified(word) for word in command], _simplified(settings)]
+    return Identity(digest(fixed), digest(changeable))
 
 
-def _digest(value: object) -> str:
+def output_names(output: str) -> tuple[str, str]:
+    """Return a directory's name without dates and random ids, and also without the numbers that may count starts."""
+    name = _without_varying(str(Path(output).resolve()))
+    return name, _NUMBER.sub(lambda found: found[1] or "#", name)
+
+
+def loops(frames: list[FrameType]) -> list[object]:
+    """Return the values of the variables of all `for` loops around a call."""
+    return [variable for frame in frames for variable in _loop_variables(frame)]
+
+
+def lines(frames: list[FrameType]) -> list[tuple[str, int]]:
+    """Return the lines of the user's code that lead to a call."""
+    return [_source_line(frame) for frame in frames if is_users(frame.f_code.co_filename)]
+
+
+def is_incidental(name: str) -> bool:
+    """Whether a setting says how long a training runs, where, or what it reports, and not what a step computes."""
+    return _INCIDENTAL.search(name) is not None
+
+
+def portable(text: str) -> str:
+    """Remove from a path what differs between attempts and machines: dates, ids, and an absolute path's directory."""
+    if "/" not in text:
+        return text
+    return _VARYING.sub("#", os.path.basename(text) if text.startswith("/") else text)
+
+
+def digest(value: object) -> str:
     """Hash a value's text form, which is the same in every process, unlike Python's own `hash`."""
     return sha256(ascii(value).encode()).hexdigest()[:16]
 
@@ -71,7 +100,7 @@ def _parameters(model: Any) -> list[tuple[str, tuple[int, ...]]]:
     ]
 
 
-def _callers() -> Iterator[FrameType]:
+def callers() -> Iterator[FrameType]:
     """Yield the frames of the current stack, innermost first, except for those of this package."""
     frame = inspect.currentframe()
     while frame is not None:
@@ -80,7 +109,7 @@ def _callers() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _is_users(file: str) -> bool:
+def is_users(file: str) -> bool:
     """Whether a source file is neither installed nor part of Python. Those may differ between machines."""
     return not (file.startswith(("<", os.path.dirname(os.__file__))) or "-packages/" in file)
 

@@ -1,104 +1,129 @@
 """Patches the `Trainer` of PyTorch Lightning, whether imported as `lightning` or as `pytorch_lightning`.
 
-The patch wraps the method that loads the checkpoint, and not `fit`. By then the ranks are connected, the model has its
-layers, and the library has resolved the script's own choice, such as "last" (`Trainer._run` in trainer/trainer.py).
-
-The label is one string in the checkpoint's dictionary. Lightning calls a callback's `on_save_checkpoint` only for full
-checkpoints (`dump_checkpoint` in trainer/connectors/checkpoint_connector.py), so weights-only files have no label.
+`Trainer._run` in trainer/trainer.py builds the model, lets the strategy shard it and create the optimizers, and calls
+`on_fit_start`. The patch describes the weights after the first of these steps, and loads a checkpoint after the second,
+because only then does it know the settings that the checkpoint would override.
 """
 
 from __future__ import annotations
 
 import inspect
+import math
 import os
-import re
-import zipfile
+from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from dataclasses import replace
+from functools import partial, wraps
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from . import data, description, identity, replay, weights, workers
 from .attempt import say, warn_unsupported
+from .choice import Limit
+from .labels import KEY, Label
 from .ranks import Ranks, meet
-from .resumption import Call, Checkpoint, Resumption, begin, paths_named
+from .resumption import Call, Resumption, begin
+from .stoppers import Stoppers
 
 MAJOR_VERSIONS = ("2",)
-LABEL = "spore"
 METRICS = "spore_metrics"  # the key of the scalar `callback_metrics` in a checkpoint
-PREEMPTED = "preempted-step="  # begins the name of the checkpoint that is saved after SIGTERM
+GENERATORS = "spore_generators"  # the key of the random state at the save, and at the start of its epoch
 LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")  # their version is a count, or the script's name for a model
-DICTIONARY_FILES = ("meta.pt", "*/*mp_rank_00_model_states.pt")  # in the directories that FSDP and DeepSpeed save
+
+_fits: dict[int, _Fit] = {}  # by the id of the trainer, which a script may copy or pickle
 
 
 def patch(module: Any) -> None:
-    """Wrap the method that loads a checkpoint, so that a `fit` without one resumes from its own newest one.
+    """Wrap the steps of a `fit`, so that one without a checkpoint resumes from its own newest one.
 
     Raises an exception if the library is not as expected.
     """
     package = module.__name__.removesuffix(".trainer.trainer")
-    library = package.partition(".")[0]
-    if import_module(library).__version__.partition(".")[0] not in MAJOR_VERSIONS:
+    if import_module(package.partition(".")[0]).__version__.partition(".")[0] not in MAJOR_VERSIONS:
         raise RuntimeError("unknown version")
-    connector = module._CheckpointConnector
-    original = connector._restore_modules_and_callbacks
-    signature = inspect.signature(original)
-    if "checkpoint_path" not in signature.parameters:
-        raise RuntimeError("it loads checkpoints in an unknown way")
-    callback_class = type("SporeResume", (_Callback, import_module(f"{package}.callbacks").Callback), {})
+    _route(module._LoggerConnector, "reset_results", _Fit.describe_model)
+    _route(module.call, "_call_callback_hooks", _Fit.call_hooks)
+    _route(module._CheckpointConnector, "_restore_modules_and_callbacks", _Fit.load)
+    _route(module._CheckpointConnector, "restore_callbacks", _Fit.restore_callbacks)
+    _route(module._CheckpointConnector, "dump_checkpoint", _Fit.dump)
+    _route(module._SignalConnector, "_sigterm_notifier_fn", _Fit.note_signal)
+    _route(module._TrainingEpochLoop, "on_run_start", _Fit.begin_epoch)
+    _route(module._TrainingEpochLoop, "on_advance_end", _Fit.end_step)
+    _route(module._FitLoop, "on_advance_end", _Fit.end_epoch)
+    original = module.Trainer._run
 
     @wraps(original)
-    def restore(self: Any, *positional: Any, **named: Any) -> Any:
-        """Load a checkpoint as Lightning would, but pass it the call's own one if the script has chosen none.
+    def run(self: Any, model: Any, ckpt_path: Any = None, *rest: Any, **named: Any) -> Any:
+        """Run as Lightning would. It has already resolved the script's own choice, such as "last"."""
+        is_tuning = any(getattr(each, "_early_exit", False) for each in self.callbacks)  # tuner/tuning.py
+        if self.state.fn != "fit" or self.fast_dev_run or is_tuning:
+            return original(self, model, ckpt_path, *rest, **named)
+        _fits[id(self)] = _Fit(self, package, ckpt_path or None, bool(named.get("weights_only")))
+        try:
+            with workers.protected():
+                return original(self, model, ckpt_path, *rest, **named)
+        finally:
+            _fits.pop(id(self), None)
 
-        A script that calls a bare `fit` then continues after a preemption instead of starting over.
-        """
-        arguments = signature.bind(self, *positional, **named).arguments
-        checkpoint = _prepare(self.trainer, library, bool(arguments.get("checkpoint_path")), callback_class)
-        if checkpoint is not None:
-            arguments["checkpoint_path"] = checkpoint.path
-            if "weights_only" in signature.parameters and arguments.get("weights_only") is None:
-                arguments["weights_only"] = False  # the script's own hyperparameters may be objects of any class
-        return original(**arguments)
-
-    connector._restore_modules_and_callbacks = restore
+    module.Trainer._run = run
 
 
-def _prepare(trainer: Any, library: str, has_chosen: bool, callback_class: type[_Callback]) -> Checkpoint | None:
-    """Add the callback to a trainer that is about to fit, and return the checkpoint from which it continues.
+def _route(owner: Any, name: str, handler: Callable[..., Any]) -> None:
+    """During a fit, call `handler` instead of a function. It gets the original call, and decides when to make it."""
+    original = getattr(owner, name)
 
-    The callback labels the checkpoints, so that the next attempt finds this call's own. With None, Lightning does what
-    the script asked for. An error is only a warning, because spore must not make the script fail.
-    """
-    try:
-        _remove_callback(trainer)  # of an earlier fit that raised
-        is_tuning = any(getattr(each, "_early_exit", False) for each in trainer.callbacks)  # tuner/tuning.py
-        if trainer.state.fn != "fit" or trainer.fast_dev_run or is_tuning:
-            return None
-        # Wait for the other ranks, because all must resume from the checkpoint that the first one chooses.
-        ranks = meet(trainer.world_size)
-        savers = [each for each in trainer.checkpoint_callbacks if not getattr(each, "save_weights_only", False)]
-        if trainer.checkpoint_callbacks and not savers:
-            if ranks.rank == 0:
-                say("warning: the trainer saves only weights, from which it cannot resume; add a full ModelCheckpoint")
-            return None
-        output = str(next((each.dirpath for each in savers if getattr(each, "dirpath", None)), ""))
-        model = trainer.lightning_module
-        settings = {
-            "model": model.hparams,
-            "data": getattr(trainer.datamodule, "hparams", None),
-            "seed": os.environ.get("PL_GLOBAL_SEED"),
-        }
-        directory = output or trainer.default_root_dir
-        root = _without_run_id(directory, trainer.loggers)
-        resumption = begin(Call(library, model, directory, root, settings, has_chosen, find), ranks)
-    except Exception as error:
-        warn_unsupported(library, error)
-        return None
-    if resumption is None:
-        return None
-    trainer.callbacks = [*trainer.callbacks, callback_class(resumption, ranks, output)]
-    return resumption.checkpoint
+    @wraps(original)
+    def routed(first: Any, *rest: Any, **named: Any) -> Any:
+        fit = _fits.get(id(getattr(first, "trainer", first)))
+        proceed = partial(original, first, *rest, **named)
+        return proceed() if fit is None else handler(fit, proceed)
+
+    setattr(owner, name, routed)
+
+
+def _output(trainer: Any) -> str:
+    """Return the directory in which a trainer saves full checkpoints, or ""."""
+    savers = [each for each in trainer.checkpoint_callbacks if not getattr(each, "save_weights_only", False)]
+    return str(next((each.dirpath for each in savers if getattr(each, "dirpath", None)), ""))
+
+
+def _describe(trainer: Any, library: str, script_choice: object) -> Call:
+    """Describe a fit, except for its optimizers."""
+    model = trainer.lightning_module
+    directory = _output(trainer) or trainer.default_root_dir
+    root = _without_run_id(directory, trainer.loggers)
+    label = description.describe(model, root, [trainer.datamodule])
+    data_settings = getattr(trainer.datamodule, "hparams", None)
+    source = trainer.fit_loop._data_source
+    is_monitored = any(getattr(each, "monitor", None) for each in trainer.callbacks)
+    essentials = {
+        "the training data": _data_digest(source),
+        "the validation data": is_monitored and _data_digest(trainer.fit_loop.epoch_loop.val_loop._data_source),
+        "the monitored metric": [(each.monitor, getattr(each, "mode", "")) for each in _best_savers(trainer)],
+        "the seed": weights.chosen_seed(),
+    }
+    label.essentials.update(description.settings(essentials) | description.settings(model.hparams, "the model's "))
+    label.essentials.update(Stoppers(trainer.callbacks).settings())
+    names = ("accumulate_grad_batches", "gradient_clip_val", "limit_train_batches", "precision", "min_epochs")
+    details = {name: getattr(trainer, name) for name in names}
+    details["batch_size"] = getattr(source.instance, "batch_size", None)
+    label.details.update(description.settings(details) | description.settings(data_settings or {}, "the data's "))
+    old_settings = {"model": model.hparams, "data": data_settings, "seed": os.environ.get("PL_GLOBAL_SEED")}
+    return Call(directory, label, _limit(trainer), identity.identify(library, model, root, old_settings), script_choice)
+
+
+def _limit(trainer: Any) -> Limit:
+    return Limit(*(math.inf if each in (None, -1) else each for each in (trainer.max_steps, trainer.max_epochs)))
+
+
+def _best_savers(trainer: Any) -> list[Any]:
+    return [each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None)]
+
+
+def _data_digest(source: Any) -> str:
+    """Hash the loaders, or the method that makes them (`_DataLoaderSource` in connectors/data_connector.py)."""
+    return data.digest_of(getattr(source.instance, source.name) if source.is_module() else source.instance)
 
 
 def _without_run_id(directory: str, loggers: list[Any]) -> str:
@@ -108,50 +133,6 @@ def _without_run_id(directory: str, loggers: list[Any]) -> str:
     if is_tracked and path.name == "checkpoints" and path.parent.name == str(loggers[0].version):
         return str(path.parent.parent)
     return directory
-
-
-def _remove_callback(trainer: Any) -> None:
-    """Remove spore's callback from a trainer, so that a later `fit` does not use this one's label."""
-    trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _Callback)]
-
-
-def find(label: str) -> list[Checkpoint]:
-    """List the whole `.ckpt` checkpoints in the run's directories that the training call with this label wrote."""
-    checkpoints = []
-    for path in paths_named(lambda name: name.endswith(".ckpt")):
-        step = _labeled_step(path, label)
-        if step is not None:
-            checkpoints.append(Checkpoint(str(path), step))
-    return _without_superseded(checkpoints)
-
-
-def _without_superseded(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
-    """Drop the save after SIGTERM, and all earlier checkpoints, if a checkpoint has a higher step.
-
-    No ModelCheckpoint rotates that save, so it would outrank a later checkpoint named `best` in every attempt.
-    """
-    preempted_steps = [each.step for each in checkpoints if Path(each.path).name.startswith(PREEMPTED)]
-    if not preempted_steps:
-        return checkpoints
-    preempted_step = max(preempted_steps)
-    later = [each for each in checkpoints if each.step > preempted_step]
-    return later or checkpoints
-
-
-def _labeled_step(path: Path, label: str) -> int | None:
-    """Return the step of a whole checkpoint with this label, or None. Nothing is unpickled.
-
-    A call may resume only from a checkpoint with its own label, because any other may belong to another model.
-    `torch.save` writes a zip file, whose member data.pkl has the dictionary without the tensors' bytes.
-    """
-    files = [file for pattern in DICTIONARY_FILES for file in path.glob(pattern)] if path.is_dir() else [path]
-    for file in files:
-        with suppress(OSError, zipfile.BadZipFile), zipfile.ZipFile(file) as archive:
-            for member in archive.namelist():
-                if member.endswith("/data.pkl"):
-                    found = re.search(rf"trainer {re.escape(label)} at step ([0-9]+)\.".encode(), archive.read(member))
-                    return int(found[1]) if found else None
-    return None
 
 
 def _scalar_metrics(trainer: Any) -> dict[str, float]:
@@ -168,73 +149,201 @@ def _scalar_metrics(trainer: Any) -> dict[str, float]:
     return scalars
 
 
-class _Callback:
-    """Labels the checkpoints, and saves one in `output` when Lightning stops after SIGTERM."""
+class _Fit:
+    """One call of `fit`. Each public method replaces a function of Lightning, which `proceed` calls."""
 
-    def __init__(self, resumption: Resumption, ranks: Ranks, output: str) -> None:
+    def __init__(self, trainer: Any, package: str, script_choice: object, weights_only: bool) -> None:
+        self._trainer = trainer
+        self._package = package
+        self._library = package.partition(".")[0]
+        self._script_choice = script_choice
+        self._weights_only = weights_only  # False by default, because hyperparameters may be objects of any class
+        self._call: Call | Exception | None = None
+        self._ranks = Ranks()
+        self._resumption = Resumption(Label())
+        self._stoppers = Stoppers([])
+        self._metrics: dict[str, float] = {}  # of the checkpoint
+        self._to_replay: dict[str, Any] | None = None  # the checkpoint's generators, until training begins
+        self._epoch_generators: dict[str, Any] | None = None
+        self._saved_step = 0
+        self._is_training = self._is_signalled = self._is_extra = False
+
+    def describe_model(self, proceed: partial[Any]) -> None:
+        """Describe the call just before the strategy shards the model, which depends on the number of GPUs."""
+        if self._call is None and self._trainer.is_global_zero:
+            try:
+                self._call = _describe(self._trainer, self._library, self._script_choice)
+            except Exception as error:
+                self._call = error
+        proceed()
+
+    def _with_optimizers(self) -> Call:
+        if not isinstance(self._call, Call):
+            raise self._call or RuntimeError("it sets up a fit in an unknown way")
+        schedulers = [each.scheduler for each in self._trainer.lr_scheduler_configs]
+        self._call.label.essentials.update(description.optimization(self._trainer.optimizers, schedulers))
+        self._call.label.essentials["the number of schedulers"] = str(len(schedulers))
+        return self._call
+
+    def call_hooks(self, proceed: partial[Any]) -> None:
+        """Begin and end the call. A callback such as `BaseFinetuning` needs its state in `on_fit_start`."""
+        hook = proceed.args[1]
+        if hook == "on_fit_start":
+            self._begin()
+        elif hook == "on_fit_end":
+            self._end()
+        proceed()
+        if hook == "on_fit_start":  # in which `LearningRateFinder` runs the loops for itself
+            self._is_training = True
+            self._epoch_generators = replay.random_state()
+        elif hook == "on_train_start" and self._resumption.checkpoint is not None:
+            self._stoppers.restore(self._resumption.checkpoint.label.state.get("stoppers", []))
+
+    def _begin(self) -> None:
+        """Choose and load the checkpoint. An error in the choice is only a warning, as the script must not fail."""
+        trainer = self._trainer
+        resumption = None
+        try:
+            self._ranks = meet(trainer.world_size)
+            self._stoppers = Stoppers(trainer.callbacks)
+            savers = trainer.checkpoint_callbacks
+            if not savers or not all(getattr(each, "save_weights_only", False) for each in savers):
+                resumption = begin(self._library, self._with_optimizers, self._ranks)
+            elif self._ranks.rank == 0:
+                say("warning: the trainer saves only weights, from which it cannot resume; add a full ModelCheckpoint")
+        except Exception as error:
+            warn_unsupported(self._library, error)
+        if resumption is None:
+            del _fits[id(trainer)]
+            return
         self._resumption = resumption
-        self._ranks = ranks
-        self._output = output
-        self._saved_step = resumption.checkpoint.step if resumption.checkpoint else 0
-        self._loaded_metrics: dict[str, float] = {}
+        if resumption.checkpoint is not None and not trainer.strategy.restore_checkpoint_after_setup:
+            trainer._checkpoint_connector._restore_modules_and_callbacks()
 
-    def on_load_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+    def load(self, proceed: partial[Any]) -> None:
+        """Load the call's own checkpoint, if it has one."""
+        checkpoint = self._resumption.checkpoint
+        if checkpoint is None:
+            proceed()
+            return
+        has_option = "weights_only" in inspect.signature(proceed.func).parameters
+        proceed.func(proceed.args[0], checkpoint.path, **({"weights_only": self._weights_only} if has_option else {}))
+        self._saved_step = checkpoint.label.step
+        self._trainer.should_stop = checkpoint.label.has_stopped
+
+    def restore_callbacks(self, proceed: partial[Any]) -> None:
         """Keep the best scores, which `ModelCheckpoint.load_state_dict` drops if the directory has changed.
 
-        Otherwise the first epoch of each attempt would count as the best so far. Also keep the checkpoint's metrics for
-        `on_fit_end`.
+        Otherwise the first epoch of each attempt would count as the best so far.
         """
-        if self._resumption.checkpoint is None:  # the script has chosen this checkpoint
+        if self._resumption.checkpoint is not None:
+            loaded = proceed.args[0]._loaded_checkpoint
+            self._metrics = loaded.get(METRICS, {})
+            self._to_replay = loaded.get(GENERATORS, {}) if self._ranks.size == 1 else {}
+            for saver in self._trainer.checkpoint_callbacks:
+                state = loaded.get("callbacks", {}).get(saver.state_key, {})
+                if state.get("best_model_path"):
+                    state["best_model_path"] = self._resumption.own_path(state["best_model_path"])
+                if "dirpath" in state and os.path.exists(state.get("best_model_path") or ""):
+                    state["dirpath"] = saver.dirpath
+        proceed()
+
+    def begin_epoch(self, proceed: partial[Any]) -> None:
+        """Note the random state that orders an epoch's batches. After a resume, go on with the next batch."""
+        loop, fetcher = proceed.args
+        saved = self._to_replay
+        if self._trainer.current_epoch > 0:
+            self._epoch_generators = replay.random_state()
+        proceed()
+        if saved is None or not self._is_training:
             return
-        self._loaded_metrics = checkpoint.get(METRICS, {})
-        for saver in trainer.checkpoint_callbacks:
-            state = checkpoint.get("callbacks", {}).get(saver.state_key, {})
-            if "dirpath" in state and os.path.exists(state.get("best_model_path") or ""):
-                state["dirpath"] = saver.dirpath
+        self._to_replay = None
+        self._trainer._checkpoint_connector._ckpt_path = None  # or `ModelCheckpoint` would never rotate that file
+        done = loop.batch_progress.current.ready
+        self._epoch_generators = saved.get("epoch" if done else "save")
+        replay.set_random_state(self._epoch_generators)
+        is_stateful = any(hasattr(each, "load_state_dict") for each in fetcher.combined_loader.flattened)
+        is_consumed = any(hasattr(each, "__next__") for each in fetcher.combined_loader.flattened)
+        if done < self._trainer.num_training_batches and not (is_stateful or is_consumed):
+            replay.skip_batches(fetcher, done)
+        if done:
+            replay.set_random_state(saved.get("save"))
 
-    def on_save_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
-        """Label a checkpoint with its training call and step, as plain text that can be found without unpickling."""
-        checkpoint[LABEL] = f"trainer {self._resumption.label} at step {trainer.global_step}."
-        checkpoint[METRICS] = self._loaded_metrics | _scalar_metrics(trainer)
-        self._saved_step = trainer.global_step
+    def dump(self, proceed: partial[Any]) -> Any:
+        """Label a checkpoint. One without optimizer state gets only the call's id, which shows whose best it is."""
+        trainer = self._trainer
+        checkpoint = proceed()
+        if not self._is_training:
+            return checkpoint
+        label = Label(self._resumption.label.trainer, is_full=False)
+        if "optimizer_states" in checkpoint:
+            progress = trainer.fit_loop.epoch_loop.batch_progress
+            best_paths = [getattr(each, "best_model_path", "") for each in _best_savers(trainer)]
+            label = replace(
+                self._resumption.label,
+                epoch=trainer.fit_loop.epoch_progress.current.started - (not progress.is_last_batch),
+                needs=[os.path.basename(each) for each in best_paths if each.endswith(".ckpt")],
+                has_stopped=bool(trainer.should_stop) and self._stoppers.have_lost_patience(),
+                is_extra=self._is_extra,
+                state={"stoppers": self._stoppers.state()},
+            )
+            checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
+            checkpoint[GENERATORS] = {"save": replay.random_state(), "epoch": self._epoch_generators}
+            self._saved_step = trainer.global_step
+        checkpoint[KEY] = replace(label, step=trainer.global_step).text()
+        return checkpoint
 
-    def on_fit_end(self, trainer: Any, _module: Any) -> None:
-        """Restore the missing metrics, and record the call as finished unless SIGTERM ended it early.
+    def note_signal(self, proceed: partial[Any]) -> None:
+        """Delay SIGTERM. Lightning would stop its ranks at different points, where a save would hang."""
+        self._is_signalled = True
+        if not _output(self._trainer):
+            proceed()
 
-        A `fit` that is resumed at its end runs no epoch and logs nothing (`skip` in loops/fit_loop.py), but the script
-        may read `callback_metrics` afterwards.
-        """
-        _remove_callback(trainer)
-        for name, value in self._loaded_metrics.items():
+    def end_step(self, proceed: partial[Any]) -> None:
+        """Stop between two batches, unless gradients are pending or the epoch's last hooks are about to run."""
+        proceed()
+        loop = proceed.args[0]
+        if not (loop._is_training_done or loop._should_accumulate() or self._trainer.should_stop):
+            self._stop_if_signalled()
+
+    def end_epoch(self, proceed: partial[Any]) -> None:
+        """Stop between two epochs."""
+        proceed()
+        self._stop_if_signalled()
+
+    def _stop_if_signalled(self) -> None:
+        """If any rank has got SIGTERM, save the unsaved steps, and then stop as Lightning does."""
+        trainer = self._trainer
+        output = _output(trainer)
+        if not (output and self._is_training):
+            return
+        must_stop = self._ranks.any(self._is_signalled, trainer.strategy.root_device)
+        if must_stop and trainer.global_step > self._saved_step:
+            self._save_extra(output)
+        if self._ranks.rank == 0 and trainer.global_step == self._saved_step:
+            self._resumption.delete_extra_saves()
+        if must_stop:
+            trainer._signal_connector.received_sigterm = True
+            raise import_module(f"{self._package}.utilities.exceptions").SIGTERMException
+
+    def _save_extra(self, output: str) -> None:
+        """Save under a name that a script's search for its own checkpoints does not match."""
+        step = self._trainer.global_step
+        self._is_extra = True
+        try:
+            self._trainer.save_checkpoint(Path(output, f".preempted-step={step}.state"), weights_only=False)
+            if self._ranks.rank == 0:
+                say(f"the trainer saved step {step} after SIGTERM")
+        except Exception as failure:
+            say(f"warning: the trainer could not save after SIGTERM: {failure}")
+        self._is_extra = False
+
+    def _end(self) -> None:
+        """Leave the metrics and the generators as the fit did, if it was resumed at its end and so ran no epoch."""
+        trainer = self._trainer
+        for name, value in self._metrics.items():
             trainer.callback_metrics.setdefault(name, import_module("torch").tensor(value))
-        if self._ranks.rank == 0 and not trainer.received_sigterm:
-            self._resumption.finish()
-
-    def on_exception(self, trainer: Any, _module: Any, error: BaseException) -> None:
-        """Save the unsaved steps when Lightning stops after SIGTERM.
-
-        Several ranks may raise at different points, where a save would hang, so only a trainer with one process saves.
-        """
-        is_unsaved = trainer.global_step > self._saved_step
-        if type(error).__name__ == "SIGTERMException" and self._ranks.size == 1 and self._output and is_unsaved:
-            try:
-                self._save(trainer)
-            except Exception as failure:
-                say(f"warning: the trainer could not save after SIGTERM: {failure}")
-
-    def _save(self, trainer: Any) -> None:
-        """Save, and delete this trainer's earlier such files, which no ModelCheckpoint rotates.
-
-        The save keeps the steps since the last regular checkpoint. Without the deletion, each preemption would leave
-        one more file.
-        """
-        path = Path(self._output, f"{PREEMPTED}{trainer.global_step}.ckpt")
-        trainer.save_checkpoint(path, weights_only=False)
-        say(f"the trainer saved step {trainer.global_step} after SIGTERM")
-        label = self._resumption.label
-        if _labeled_step(path, label) is None:  # an asynchronous save is not complete yet
-            return
-        for earlier in paths_named(lambda name: name.startswith(PREEMPTED)):
-            step = _labeled_step(earlier, label)
-            if step is not None and step < trainer.global_step and earlier.is_file():
-                earlier.unlink()
+        replay.set_random_state((self._to_replay or {}).get("save"))
+        if self._ranks.rank == 0:
+            self._resumption.finish(not trainer.should_stop or self._stoppers.have_lost_patience())
+        self._is_training = False

@@ -1,128 +1,179 @@
-"""Chooses the checkpoint from which a training call continues. A library's module describes the call."""
+"""Begins and ends a training call on all ranks, and tells the user what it resumes from, whatever the library."""
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import secrets
+import shlex
+import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from . import records
-from .attempt import REMEDY, report_resuming, run_directories, run_directory_of, say, warn_unsupported
-from .identity import identify
+from . import ANYWAY_VARIABLE, DECLINED, REQUIRED_VARIABLE, attempt, claims, labels, records
+from .attempt import REMEDY, run_directories, say
+from .choice import Limit, Verdict, choose
+from .description import LIMIT, NUMBER, differences, essential_differences
+from .identity import Identity
+from .labels import Checkpoint, Label
 from .ranks import Ranks
 
-
-class Checkpoint(NamedTuple):
-    path: str
-    step: int
+REASONS_MAX = 4  # in one message
 
 
 @dataclass(frozen=True)
 class Call:
-    """A call of a library's `train` or `fit`. `find` lists the whole, full checkpoints that have a label."""
+    """A call of a library's `train` or `fit`."""
 
-    library: str
-    model: Any
     output: str  # the directory in which the trainer saves
-    root: str  # the same, without the names that the library adds at each start
-    settings: Mapping[str, Any]
-    script_has_chosen: bool
-    find: Callable[[str], Iterable[Checkpoint]]
+    label: Label
+    limit: Limit
+    old_identity: Identity
+    script_choice: object = None  # the script's own argument for the checkpoint
+    objection: str = ""  # to passing any checkpoint
 
 
 @dataclass(frozen=True)
 class Resumption:
     """The label for a call's checkpoints, and the checkpoint that spore passes to the call, if any."""
 
-    directory: Path
-    record: records.Record
-    checkpoint: Checkpoint | None
+    label: Label
+    checkpoint: Checkpoint | None = None
+    own: tuple[Checkpoint, ...] = ()  # all that the call has saved in earlier attempts
+    is_declined: bool = False  # there is a checkpoint that the user may have expected it to resume from
 
-    @property
-    def label(self) -> str:
-        """The id that marks a checkpoint as this call's own."""
-        return self.record.id
+    def own_path(self, path: str) -> str:
+        """Return where a checkpoint of an earlier attempt is now, as the run's directory may have moved."""
+        found = [each.path for each in self.own if os.path.basename(each.path) == os.path.basename(path)]
+        return found[-1] if found and os.path.realpath(path) not in found else path
 
-    def finish(self, stop_step: int | None = None, step_limit: int = 0) -> None:
-        """Note that the call has trained to its end. Call this on the first rank."""
-        with suppress(OSError):
-            records.finish(self.directory, self.record, stop_step, step_limit)
+    def delete_extra_saves(self, is_finished: bool = False) -> None:
+        """Delete the saves that spore caused in earlier attempts, once the call has ended or has a later whole save."""
+        extras = {each.path for each in self.own if each.label.is_extra and os.path.exists(each.path)}
+        if not extras:
+            return
+        own = [each for each in labels.find() if each.label.trainer == self.label.trainer and each.label.is_full]
+        newest = max((each.label for each in own), key=lambda each: each.step, default=self.label)
+        for path, label in own:
+            is_needed = os.path.basename(path) in newest.needs or not (is_finished or label.step < newest.step)
+            if path in extras and label.is_extra and not is_needed:
+                with suppress(OSError):
+                    (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
 
-    def reopen(self) -> None:
-        """Note that the call trains again after early stopping. Call this on the first rank."""
-        with suppress(OSError):
-            records.reopen(self.directory, self.record)
+    def finish(self, has_ended: bool) -> None:
+        """Note that the call returns, at its end or after a pause such as a time limit. Call this on the first rank."""
+        claims.claim(self.label, is_finished=True)
+        self.delete_extra_saves(has_ended)
 
 
-def begin(call: Call, ranks: Ranks) -> Resumption | None:
+def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumption | None:
     """Decide on the first rank, and return the same on all ranks. None means that the call is left alone.
 
-    Ranks that each chose a checkpoint could start at different steps, and would give one call several labels.
+    Ranks that each chose a checkpoint could start at different steps. Raises SystemExit under `--require-resume` if the
+    call would start over, before it can overwrite anything.
     """
     decided = None
     if ranks.rank == 0:
         try:
-            decided = _decide(call)
+            decided = _decide(describe())
         except Exception as error:  # the other ranks are waiting
-            warn_unsupported(call.library, error)
-    resumption = _agree(call, ranks.gather(decided)[0], ranks)
-    report_resuming(resumption is not None and resumption.checkpoint is not None)
+            attempt.warn_unsupported(library, error)
+    resumption = _agree(library, ranks.gather(decided)[0], ranks)
+    attempt.report_resuming(resumption is not None and resumption.checkpoint is not None)
+    if resumption is not None and resumption.is_declined:
+        with suppress(OSError):
+            attempt.attempt_file(DECLINED).touch()
+        if os.environ.get(REQUIRED_VARIABLE) == "1":
+            raise SystemExit("spore: --require-resume stops the run")
     return resumption
 
 
-def _agree(call: Call, resumption: Resumption | None, ranks: Ranks) -> Resumption | None:
+def _agree(library: str, resumption: Resumption | None, ranks: Ranks) -> Resumption | None:
     """Find the first rank's checkpoint in this host's directories, and drop it unless every rank has it.
 
     The run's directories may have other paths on each host. All ranks must start from the same step.
     """
     if resumption is None or resumption.checkpoint is None:
         return resumption
-    path, step = resumption.checkpoint
+    path, label = resumption.checkpoint
     for first, own in zip(ranks.gather(run_directories())[0], run_directories()):
         if Path(path).is_relative_to(first):
             path = str(own / Path(path).relative_to(first))
             break
-    is_everywhere = all(ranks.gather(os.path.exists(path)))
-    if ranks.rank == 0 and is_everywhere:
-        say(f"passing {path} (step {step}) to the trainer of {call.library}; --no-auto-resume turns this off")
-    elif ranks.rank == 0:
-        say(f"warning: the trainer starts from step 0, because some hosts lack {path}; {REMEDY}")
-    return replace(resumption, checkpoint=Checkpoint(path, step) if is_everywhere else None)
+    if not all(ranks.gather(os.path.exists(path))):
+        if ranks.rank == 0:
+            say(f"warning: the trainer starts from step 0, because some hosts lack {path}; {REMEDY}")
+        return Resumption(resumption.label, is_declined=True)
+    if ranks.rank == 0:
+        say(f"passing {path} (step {label.step}) to the trainer of {library}; --no-auto-resume turns this off")
+        settings = {name: value for name, value in label.details.items() if name not in (LIMIT, NUMBER)}
+        if changes := differences(settings, resumption.label.details):
+            say(f"changes that apply only from step {label.step} on: {'; '.join(changes[:REASONS_MAX])}")
+    return replace(resumption, checkpoint=Checkpoint(path, label))
 
 
 def _decide(call: Call) -> Resumption | None:
-    """Record a training call, and choose its checkpoint. Returns None if it saves outside the run's directories.
-
-    A call gets a checkpoint only if it repeats an earlier call, and the script has not chosen one itself. Every call is
-    recorded, because a later attempt needs its label to find its checkpoints.
-    """
-    directory = run_directory_of(call.output)
+    """Give a training call its label and its checkpoint. Returns None if it saves outside the run's directories."""
+    directory = attempt.run_directory_of(call.output)
     if directory is None:
         say(f"warning: the trainer saves in {call.output}, which is outside --dir, so spore does not resume it")
         return None
-    record, is_repeated = records.claim(directory, identify(call.library, call.model, call.root, call.settings))
-    if call.script_has_chosen:
-        return Resumption(directory, record, None)
-    checkpoint = max(call.find(record.id), key=_preference, default=None) if is_repeated else None
-    if checkpoint is None and "SPORE_RESUME_FROM" in os.environ:
-        why = "no full checkpoint of the run is known to be its own"
-        say(f"the trainer of {call.library} starts from step 0, because {why}; if one is, {REMEDY}")
-    return Resumption(directory, record, checkpoint)
+    found = labels.find()
+    earlier_calls = claims.earlier_calls()
+    label = _new_label(call, [each.label for each in found], earlier_calls)
+    taken = {each.trainer for each in earlier_calls}
+    found = records.upgraded(found, directory, call.old_identity, label)
+    found = [each for each in found if each.label.trainer not in taken]
+    resumption = _resumption(call, label, found)
+    claims.claim(resumption.label)
+    return resumption
 
 
-def _preference(checkpoint: Checkpoint) -> tuple[bool, int, float]:
-    """Rank a checkpoint for `max`: by step and then by time, but one named `best` only as a last resort."""
-    is_best = "best" in os.path.basename(checkpoint.path).lower()
-    return not is_best, checkpoint.step, os.path.getmtime(checkpoint.path)
+def _new_label(call: Call, saved: list[Label], earlier_calls: list[Label]) -> Label:
+    """Complete a call's description with its place among the run's other calls."""
+    limits = [f"{each:.12g}" for each in call.limit if math.isfinite(each)]
+    details = call.label.details | {LIMIT: " or ".join(limits) or "unlimited"}
+    siblings = [each for each in earlier_calls if not essential_differences(each, call.label)]
+    reruns = [each.reruns + attempt.runs_again(since=each.attempt) for each in saved]
+    return replace(
+        call.label,
+        trainer=secrets.token_hex(8),
+        details=details,
+        attempt=attempt.attempt_id(),
+        serial=1 + max((each.serial for each in saved), default=0),
+        reruns=max(reruns, default=0),
+        has_sibling=bool(siblings),
+        has_twin=any(each.details == details for each in siblings),
+    )
 
 
-def paths_named(matches: Callable[[str], object]) -> Iterator[Path]:
-    """List the files and directories in the run's directories whose names match. Symlinks are left out."""
-    for directory in run_directories():
-        for parent, folders, files in os.walk(directory):
-            found = [Path(parent, name) for name in (*folders, *files) if matches(name)]
-            yield from (path for path in found if not path.is_symlink())
-            folders[:] = [name for name in folders if not (matches(name) or name.startswith(".spore"))]
+def _resumption(call: Call, label: Label, found: list[Checkpoint]) -> Resumption:
+    """Continue the earlier call that this one repeats. A script's own choice of a checkpoint always wins."""
+    verdict = choose(label, call.limit, found)
+    if verdict is None or call.script_choice is False:
+        return Resumption(label)
+    path, saved = verdict.checkpoint
+    own = tuple(each for each in found if each.label.trainer == saved.trainer)
+    continued = replace(label, trainer=saved.trainer, has_sibling=label.has_sibling or saved.has_sibling)
+    if call.script_choice is not None:
+        return Resumption(label) if verdict.objections else Resumption(continued, None, own)
+    if call.objection:
+        say(f"warning: spore does not pass {path} to the trainer, because {call.objection}; {REMEDY}")
+        return Resumption(label, is_declined=True)
+    if verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
+        return _decline(call, label, verdict)
+    return Resumption(continued, verdict.checkpoint, own)
+
+
+def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
+    """Say why a call starts from step 0. That deserves no warning if the checkpoint is plainly another model's."""
+    path, saved = verdict.checkpoint
+    reasons = "; ".join(verdict.objections[:REASONS_MAX])
+    places = ("the output directory", "a variable of the loops around the call", "the Optuna trial")
+    is_elsewhere = any(saved.essentials.get(name) != label.essentials.get(name) for name in places)
+    is_expected = saved.reruns < label.reruns or (is_elsewhere and call.limit.is_reached(saved))
+    say(f"{'' if is_expected else 'warning: '}the trainer starts from step 0, and not from {path}: {reasons}")
+    say(f"to resume from it anyway, with its weights and optimizer settings, add --resume-anyway {shlex.quote(path)}")
+    return Resumption(label, is_declined=not is_expected)

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import inspect
 import os
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
-from .attempt import say
+from .attempt import runs_again, say
 
 
 def patch(module: Any) -> None:
@@ -29,12 +30,13 @@ def patch(module: Any) -> None:
     if not {"total_timesteps", "reset_num_timesteps"} <= signature.parameters.keys():
         raise RuntimeError("`learn` has unknown parameters")
     restored: WeakSet[Any] = WeakSet()
+    restored_ns = _saved_ns()  # an earlier stage of this attempt may overwrite the file
 
     @wraps(original_load)
     def load(cls: Any, path: Any, *rest: Any, **named: Any) -> Any:
         """Load an agent as the library would, and remember it if it came from the run's restored checkpoint."""
         agent = original_load(cls, path, *rest, **named)
-        if _is_restored_checkpoint(path):
+        if _is_restored_checkpoint(path) and _saved_ns() == restored_ns:
             restored.add(agent)
         return agent
 
@@ -59,11 +61,17 @@ def patch(module: Any) -> None:
 
 
 def _is_restored_checkpoint(path: object) -> bool:
-    """Whether `load` was given the checkpoint that spore restored. The library lets a script leave out `.zip`."""
-    restored = os.environ.get("SPORE_RESUME_FROM")
-    if not restored or not isinstance(path, (str, os.PathLike)):
-        return False
-    return os.path.realpath(restored) in (os.path.realpath(path), os.path.realpath(f"{path}.zip"))
+    """Whether `load` was given the very path that spore passed. The library lets a script leave out `.zip`.
+
+    A script that names the file by itself would do so without spore too, and may begin a new stage from it.
+    """
+    return not runs_again() and os.environ.get("SPORE_RESUME_FROM") in (str(path), f"{path}.zip")
+
+
+def _saved_ns() -> int | None:
+    with suppress(OSError, KeyError):
+        return os.stat(os.environ["SPORE_RESUME_FROM"]).st_mtime_ns
+    return None
 
 
 def _was_interrupted(agent: Any, arguments: dict[str, Any]) -> bool:

@@ -1,0 +1,183 @@
+"""Describes a training call by named values, and names the differences between two descriptions."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from enum import Enum
+from typing import Any
+
+from . import data, identity, weights
+from .attempt import run_name
+from .identity import digest, is_incidental, portable
+from .labels import Label
+
+WEIGHT_VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
+LIMIT = "the number of steps or epochs"
+NUMBER = "the output directory's number"
+
+_WRAPPER = re.compile(r"_orig_mod\.|_(fsdp|checkpoint)_wrapped_module\.")
+
+
+def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
+    """Describe the call that is on the stack, which trains a torch module with the code of `helpers`."""
+    frames = list(identity.callers())
+    tensors = {_WRAPPER.sub("", name): each for name, each in model.named_parameters()}
+    modules = [each for each in model.modules() if type(each).__name__ != "OptimizedModule"]
+    functions = [each for each in modules if re.match(r"torch\.nn\.modules\.(activ|drop|loss)", type(each).__module__)]
+    directory, numberless_directory = identity.output_names(output)
+    essentials = {
+        "the run's name": run_name(),
+        "the model": [type(modules[0]).__name__, [(name, _shape(each)) for name, each in tensors.items()]],
+        "an activation, dropout or loss": list(map(repr, functions)),
+        "the output directory": numberless_directory,
+        "a variable of the loops around the call": identity.loops(frames),
+        "the Optuna trial": _trial_parameters(frames),
+    }
+    if not all(weights.sample(each, 1) for each in tensors.values()):  # the weights are sharded, or not loaded yet
+        essentials["the base model"] = data.digest_of([getattr(each, "name_or_path", "") for each in modules[:3]])
+    details = {
+        NUMBER: directory,
+        "the line that makes the call": identity.lines(frames),
+        "the command line": _command_line(),
+        "an attribute of the model": [settings(scalars(each)) for each in modules],
+        "the training code": sorted(set(map(_source, set(map(type, (*modules, *helpers)))))),
+    }
+    return Label(
+        essentials={name: f"#{digest(value)}" for name, value in essentials.items()},
+        weights=list(map(_describe_tensor, [*tensors.values(), *_saved_buffers(modules)])),
+        details={name: f"#{digest(value)}" for name, value in details.items()},
+    )
+
+
+def _shape(tensor: Any) -> tuple[int, ...]:
+    """Return the shape that a tensor has before DeepSpeed shards it. A lazy module's parameters have none yet."""
+    return () if "Uninitialized" in type(tensor).__name__ else tuple(getattr(tensor, "ds_shape", tensor.shape))
+
+
+def _saved_buffers(modules: list[Any]) -> list[Any]:
+    """Return the buffers that a checkpoint would override, such as the weights of classes."""
+    buffers = []
+    for module in modules:
+        unsaved = module._non_persistent_buffers_set
+        buffers += [each for name, each in module.named_buffers(recurse=False) if name not in unsaved]
+    return buffers
+
+
+def _describe_tensor(tensor: Any) -> str:
+    """Return "VALUES/DISTRIBUTION/SEED". The last two are empty unless the tensor is randomly initialized."""
+    rounded = [f"{each:.4g}" for each in weights.sample(tensor, WEIGHT_VALUES if tensor.requires_grad else 64)]
+    values = digest([rounded, tensor.requires_grad])[:8]  # another processor may compute other last digits
+    draw = weights.draw_of(tensor)
+    if draw is None:
+        return f"{values}//"
+    return f"{values}/{digest([draw.distribution, tensor.requires_grad])[:4]}/{'' if draw.seed is None else draw.seed}"
+
+
+def _is_same_tensor(one: str, other: str) -> bool:
+    """Whether two tensors have the same values, or are drawn from one distribution without different seeds."""
+    values, distributions, seeds = map(set, zip(one.split("/"), other.split("/")))
+    return len(values) == 1 or (len(distributions) == 1 and "" not in distributions and len(seeds - {""}) <= 1)
+
+
+def _trial_parameters(frames: list[Any]) -> object:
+    """Return the values that Optuna has suggested (`_run_trial` in optuna/study/_optimize.py)."""
+    for frame in frames:
+        if frame.f_code.co_name == "_run_trial":
+            return _plain(getattr(frame.f_locals.get("trial"), "params", None))
+    return None
+
+
+def _command_line() -> list[str]:
+    """Return the script's words, without the incidental options and their values."""
+    words = []
+    option = ""
+    for word in sys.argv[1:]:
+        if word.startswith("--") or "=" in word:
+            option = word.partition("=")[0]
+        if not is_incidental(option):
+            words += map(portable, word.split("="))
+        if not word.startswith("--") or "=" in word:
+            option = ""
+    return [os.path.basename(sys.argv[0]), *words]
+
+
+def _source(kind: type) -> str:
+    """Return the source code of a class of the user's."""
+    with suppress(Exception):
+        if identity.is_users(inspect.getfile(kind)):
+            return inspect.getsource(kind)
+    return ""
+
+
+def scalars(owner: object) -> dict[str, Any]:
+    """Return an object's public numbers and strings."""
+    attributes = getattr(owner, "__dict__", {}).items()
+    return {name: value for name, value in attributes if isinstance(value, (int, float, str)) and name[0] != "_"}
+
+
+def settings(values: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
+    """Describe the settings that are not incidental."""
+    return {f"{prefix}{name}": text(value) for name, value in values.items() if not is_incidental(str(name))}
+
+
+def text(value: object) -> str:
+    """Describe a value. Only numbers stay readable, because a string may be a secret and checkpoints get published."""
+    return str(_plain(value)) if value is None or isinstance(value, (int, float)) else f"#{digest(_plain(value))}"
+
+
+def _plain(value: Any, depth: int = 0) -> object:
+    """Reduce a setting to the parts that are the same in every process."""
+    if isinstance(value, Enum):
+        value = value.value
+    if isinstance(value, (str, os.PathLike)):
+        return portable(str(value))
+    if value is None or isinstance(value, (int, float)) or getattr(type(value), "ndim", None):
+        return f"{value:.12g}" if isinstance(value, float) else str(value)
+    if hasattr(type(value), "__dataclass_fields__") or type(value).__name__.endswith("Namespace"):
+        value = getattr(value, "__dict__", {})
+    if depth < identity.DEPTH_MAX and isinstance(value, Mapping):
+        return sorted(f"{key}={_plain(value[key], depth + 1)}" for key in value if not is_incidental(str(key)))
+    if depth < identity.DEPTH_MAX and isinstance(value, (list, tuple, set)):
+        items = [str(_plain(each, depth + 1)) for each in value]
+        return sorted(items) if isinstance(value, set) else items
+    return value.__name__ if inspect.isclass(value) or inspect.isroutine(value) else type(value).__name__
+
+
+def optimization(optimizers: Iterable[Any], schedulers: Iterable[Any]) -> dict[str, str]:
+    """Describe the values that `load_state_dict` overrides in optimizers and their schedulers."""
+    found = {}
+    for number, optimizer in enumerate(filter(None, optimizers)):
+        found[f"optimizer {number}"] = text(type(optimizer))
+        for index, group in enumerate(optimizer.param_groups):
+            values = {name: value for name, value in group.items() if not name.startswith("param")}
+            found |= settings(values, f"optimizer {number}, group {index}: ")
+    for number, scheduler in enumerate(filter(None, schedulers)):
+        found[f"scheduler {number}"] = text(type(scheduler))
+        for name, value in getattr(scheduler, "state_dict", dict)().items():
+            found[f"scheduler {number}: {name}"] = text(value)
+    return found
+
+
+def differences(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """Name the values that differ. One that only one side has may come from another version of a library."""
+    found = []
+    for name, value in current.items():
+        before = saved.get(name, value)
+        if before != value:
+            found.append(f"{name} differs" if "#" in before + value else f"{name} was {before} and is now {value}")
+    return found
+
+
+def essential_differences(saved: Label, current: Label) -> list[str]:
+    """Name all that makes a checkpoint another training's."""
+    if not saved.essentials:
+        return ["an older spore saved it, and its record does not prove that this is the same training"]
+    found = differences(saved.essentials, current.essentials)
+    if len(saved.weights) != len(current.weights) or not all(map(_is_same_tensor, saved.weights, current.weights)):
+        found.append("the initial weights differ")
+    return found

@@ -1,0 +1,337 @@
+"""Compares scripts that run alone with the same scripts under preemption: differential.py DIRECTORY SCENARIO...
+
+This process imports the libraries once, without spore. Each attempt is a fork, which applies spore's patches unless it
+is the reference. A script reports its results with `see`. A scenario fails with an AssertionError.
+"""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from functools import partial
+from importlib import import_module
+from itertools import takewhile
+from pathlib import Path
+from types import SimpleNamespace
+
+import datasets
+import lightning
+import torch
+import torch._dynamo
+import transformers
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from torch.utils.data import DataLoader
+from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+
+sys.path.append(str(Path(__file__).parents[2] / "node/run/checkpoint/injected"))
+PATCHES = import_module("spore_auto_resume").PATCHES
+PLAN = SimpleNamespace(steps=0, term=None, kill=None)
+
+
+def run(script, bare=False, term=None, kill=None, **variables):
+    """Make one attempt. Its process group gets SIGTERM during its step number `term`, or SIGKILL during `kill`."""
+    with tempfile.TemporaryDirectory(dir=Path.cwd()) as files:
+        log = Path(files, "log")
+        pid = os.fork()
+        if pid == 0:
+            os.setsid()
+            os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT), 1)
+            os.dup2(1, 2)
+            vars(PLAN).update(term=term, kill=kill)
+            os.environ.update(variables, SPORE_CHECKPOINTS_FILE=f"{files}/list", SPORE_ATTEMPT=f"run7/{os.getpid()}")
+            os._exit(execute(script, bare))
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        text = log.read_text()
+    assert code != 1, text
+    assert "cannot resume the trainer" not in text, text
+    seen = [json.loads(line[5:]) for line in text.splitlines() if line.startswith("SEEN ")]
+    said = "\n".join(line for line in text.splitlines() if line.startswith("spore:"))
+    return SimpleNamespace(code=code, seen=seen, said=said, steps=text.count("STEP\n"))
+
+
+def execute(script, bare):
+    """Run a script, whose stack begins here as far as spore can see, and return its exit code."""
+    try:
+        torch.seed()  # as in a new process
+        for name in () if bare else PATCHES.keys() & sys.modules.keys():
+            import_module(f"spore_auto_resume.{PATCHES[name]}").patch(sys.modules[name])
+        identity = import_module("spore_auto_resume.identity")
+        callers = identity.callers
+        identity.callers = lambda: takewhile(lambda frame: frame.f_code is not execute.__code__, callers())
+        script()
+    except SystemExit as stop:
+        return 3 if stop.code else 0
+    except BaseException:
+        traceback.print_exc()
+        return 1
+    return 0
+
+
+def alone(script):
+    """Run the reference on an empty disk, and leave an empty one."""
+    shutil.rmtree("out", ignore_errors=True)
+    result = run(script, bare=True)
+    shutil.rmtree("out")
+    return result
+
+
+def agrees(script, *stops, repeated=0):
+    """Assert that preempted attempts end with the reference's results. They may repeat this many steps, or any."""
+    expected = alone(script)
+    attempts = [run(script, **stop) for stop in (*stops, {})]
+    assert attempts[-1].seen == expected.seen, (expected, attempts)
+    if repeated is not None:
+        assert sum(each.steps for each in attempts) == expected.steps + repeated, (expected, attempts)
+        assert not any("warning" in each.said for each in attempts), attempts
+    return attempts[-1]
+
+
+def see(*values):
+    print("SEEN", json.dumps(values), flush=True)
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 8)
+        self.dropout = torch.nn.Dropout(0.1)
+        self.head = torch.nn.Parameter(torch.randn(8) * 0.1)
+
+    def forward(self, x, labels):
+        if self.training:
+            PLAN.steps += 1
+            print("STEP", flush=True)
+            if PLAN.steps in (PLAN.term, PLAN.kill):
+                os.killpg(0, signal.SIGTERM if PLAN.term else signal.SIGKILL)
+                time.sleep(0.05)  # in which a loader's workers would die
+        return {"loss": (self.dropout(self.layer(x)) @ self.head - labels).square().mean()}
+
+
+def rows(target):
+    return [{"x": torch.tensor([1, each / 16, each % 3 / 3, 0.5]), "labels": float(target)} for each in range(16)]
+
+
+def train(net, data, rate=0.02, output="out", epochs=3, patience=None, workers=0, kind=Trainer, **more):
+    """Train with Transformers, at four steps per epoch. With `patience`, the first epoch is the best."""
+    options = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "save_strategy": "epoch", "save_total_limit": 2}
+    options |= {"learning_rate": rate, "lr_scheduler_type": "constant", "per_device_train_batch_size": 4}
+    if patience:
+        options |= {"eval_strategy": "epoch", "load_best_model_at_end": True, "save_total_limit": None}
+    args = TrainingArguments(output, num_train_epochs=epochs, dataloader_num_workers=workers, **options | more)
+    callbacks = [EarlyStoppingCallback(patience)] if patience else []
+    trainer = kind(net, args, train_dataset=data, eval_dataset=rows(-9), callbacks=callbacks)
+    result = trainer.train()
+    see(net.head.tolist(), result.global_step, round(result.training_loss, 2))
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, net, data, rate, workers):
+        super().__init__()
+        self.net, self.rows, self.rate, self.workers = net, data, rate, workers
+
+    def train_dataloader(self):
+        return DataLoader(self.rows, batch_size=4, shuffle=True, num_workers=self.workers)
+
+    def training_step(self, batch, _index):
+        return self.net(**batch)
+
+    def validation_step(self, batch, _index):
+        self.log("score", self.net(**batch)["loss"])
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), lr=self.rate)
+
+
+def fit(net, data, rate=0.02, output="out", epochs=3, patience=None, workers=0, logging_steps=50):
+    """Train likewise with Lightning. The module does not declare its hyperparameters."""
+    options = {"enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu", "logger": False}
+    best = ModelCheckpoint(output, "best", monitor="score", enable_version_counter=False)
+    callbacks = [*([best, EarlyStopping("score", patience=patience)] if patience else []), ModelCheckpoint(output)]
+    trainer = lightning.Trainer(max_epochs=epochs, callbacks=callbacks, log_every_n_steps=logging_steps, **options)
+    module = Module(net, data, rate, workers)
+    trainer.fit(module, val_dataloaders=DataLoader(rows(-9), batch_size=8))
+    if patience:
+        module.load_state_dict(torch.load(best.best_model_path)["state_dict"])
+    see(net.head.tolist(), trainer.global_step, round(trainer.callback_metrics["score"].item(), 2))
+
+
+def one_model(call, target=3, seed=0, base=None, **options):
+    torch.manual_seed(seed)
+    net = Net()
+    if base:
+        net.layer.weight.data.copy_(torch.arange(32).reshape(8, 4).sin() * base)
+    call(net, rows(target), **options)
+
+
+def directory_listing(call):
+    def script():
+        one_model(call)
+        see(sorted(os.listdir("out")))
+
+    agrees(script, {"term": 2}, {"term": 2}, {"term": 3}, {"term": 3})
+
+
+def loader_workers(call):
+    agrees(partial(one_model, call, workers=2, epochs=2), {"term": 5})
+
+
+def sweep(call):
+    def script():
+        rates = [0.01, 0.05]
+        while rates:
+            one_model(call, rate=rates.pop(), output=f"out/{len(rates)}")
+
+    agrees(script, {"term": 6}, {"kill": 12}, repeated=2)
+
+
+def new_trial(call):
+    """A study abandons an interrupted trial. The next one's parameter is visible only to the objective function."""
+
+    def _run_trial(trial):
+        torch.manual_seed(0)
+        net = Net()
+        net.layer.register_forward_hook(lambda *hooked: hooked[2] * trial.params["gain"])
+        call(net, rows(3))
+
+    first, second = (partial(_run_trial, SimpleNamespace(params={"gain": each})) for each in (1, 2))
+    expected = alone(second)
+    run(first, term=6)
+    assert run(second).seen == expected.seen
+
+
+def folds(call):
+    def script(output):
+        torch.manual_seed(0)
+        for fold, target in enumerate([1, 5]):
+            call(Net(), rows(target), output=output.format(fold), patience=9)
+
+    agrees(partial(script, "out/fold{}"), {"term": 14})
+    assert "was overwritten" in agrees(partial(script, "out"), {"term": 18}, repeated=None).said
+
+
+def stages(call):
+    def script(rate=0.02):
+        torch.manual_seed(0)
+        net = Net()
+        call(net, rows(3), rate, "out/first")
+        call(net, rows(-3), 0.02, "out/second")
+
+    changed = alone(partial(script, 0.03))
+    agrees(script, {"term": 5}, {"term": 13})
+    assert run(partial(script, 0.03)).seen == changed.seen
+
+
+def early_stopping(call):
+    script = partial(one_model, call, epochs=9, patience=2)
+    assert agrees(script, {"term": 8}, {"term": 2}, {}).seen[0][1] == 12
+
+
+def changed_settings(call):
+    script = partial(one_model, call, base=0.1)
+    run(script, term=6)
+    os.rename("out", "stopped")
+
+    def check(reason, **change):
+        expected = alone(partial(script, **change))
+        shutil.copytree("stopped", "out")
+        result = run(partial(script, **change))
+        assert result.seen == expected.seen, (expected, result)
+        assert reason in result.said, (expected, result)
+
+    check("was 0.02 and is now 0.05", rate=0.05)
+    check("the training data differs", target=4)
+    check("the initial weights differ", base=0.2)
+    check("the initial weights differ", seed=1)
+    check("was 3 and is now 1", epochs=1)
+    check("(step 6) to the trainer", epochs=4, logging_steps=1)
+
+
+def required_and_anyway(call):
+    run(partial(one_model, call), term=6)
+    changed = partial(one_model, call, target=4)
+    stopped = run(changed, SPORE_REQUIRE_RESUME="1")
+    assert (stopped.code, stopped.steps) == (3, 0), stopped
+    assert run(changed, SPORE_RESUME_ANYWAY=stopped.said.split()[-1]).steps == 6
+
+
+def again(call):
+    script = partial(one_model, call)
+    assert run(script).steps == 12
+    assert run(script, term=6, SPORE_AGAIN="1").steps == 6
+    assert run(script).steps == 6
+    assert run(partial(script, epochs=4), SPORE_AGAIN="1").steps == 4
+
+
+def unseeded(call):
+    """A pretrained model with a new head and adapters, all initialized without a seed."""
+
+    def save_base():
+        sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
+        transformers.BertModel(transformers.BertConfig(vocab_size=9, **sizes)).save_pretrained("base")
+
+    def script():
+        net = Net()
+        net.base = transformers.BertForSequenceClassification.from_pretrained("base").requires_grad_(False)
+        net.scratch = transformers.GPT2Model(transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1))
+        net.adapters = torch.nn.ModuleList(torch.nn.Linear(8, 2) for _ in range(4))
+        torch.nn.init.zeros_(net.adapters[0].weight)
+        torch.nn.init.trunc_normal_(net.adapters[1].weight, std=0.02)
+        torch.nn.init.orthogonal_(net.adapters[2].weight)
+        net.adapters.bfloat16()
+        call(net, datasets.Dataset.from_list(rows(3)).shuffle(0).with_format("torch"))
+
+    save_base()
+    run(script, term=2)
+    resumed = run(script, term=2)
+    assert "(step 2) to the trainer" in resumed.said, resumed
+    save_base()
+    assert "the initial weights differ" in run(script, term=1).said
+
+
+def data_in_files(call):
+    class Lazy(torch.utils.data.Dataset):
+        def __len__(self):
+            return 16
+
+        def __getitem__(self, index):
+            return rows(Path("target.txt").read_text())[index]
+
+    def script():
+        call(Net(), Lazy())
+
+    Path("target.txt").write_text("3")
+    run(script, term=2)
+    assert "(step 2) to the trainer" in run(script, term=2).said
+    Path("target.txt").write_text("4")
+    assert "the training data differs" in run(script, term=1).said
+
+
+def wrappers(call):
+    class Passing(Trainer):
+        def train(self, resume_from_checkpoint=None, **named):
+            return super().train(resume_from_checkpoint=resume_from_checkpoint, **named)
+
+    class Loading(Trainer):
+        def train(self, resume_from_checkpoint=None):
+            if not resume_from_checkpoint:
+                see("a new teacher")
+            return super().train(resume_from_checkpoint)
+
+    if call is train:
+        agrees(partial(one_model, train, kind=Passing), {"term": 6})
+        assert "own resume logic" in agrees(partial(one_model, train, kind=Loading), {"term": 6}, repeated=None).said
+
+
+transformers.logging.set_verbosity_error()
+for scenario in sys.argv[2:]:
+    for library in (train, fit):
+        print("scenario", scenario, library.__name__, flush=True)
+        directory = Path(sys.argv[1], f"{scenario}-{library.__name__}")
+        directory.mkdir()
+        os.chdir(directory)
+        os.environ["SPORE_RUN_DIRS"] = str(directory / "out")
+        globals()[scenario](library)
