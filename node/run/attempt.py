@@ -117,7 +117,8 @@ class _Attempt:
 
         observer = held.observer or preparation.observe(start)
         host = preparation.job.host if preparation.job else 0
-        ending = Execution(options, held).run(observer, start, host)
+        # --again may stay in a job's line, but it concerns only the attempt that restarts a finished run.
+        ending = Execution(replace(options, again=has_finished), held).run(observer, start, host)
         return self._conclude(ending, observer)
 
     # --- before the restore ---

@@ -134,10 +134,15 @@ def health_of(view: StreamView, run: str, state: str = "", is_durable: IsDurable
     )
 
 
+def last_deletion_ms(view: StreamView, run: str) -> int:
+    """Return the time of a run's last `spore rm` that was not undone, or 0."""
+    deletions = view.trash.records(stream_of(run)).values()
+    return max((each.at_ms for each in deletions if not each.undone and each.run == stream_of(run)), default=0)
+
+
 def undeleted_reports(view: StreamView, run: str) -> list[Report]:
     """Return the reports of the attempts that began after the last `spore rm` of a run, oldest first."""
-    deletions = view.trash.records(stream_of(run)).values()
-    deleted_ms = max((each.at_ms for each in deletions if not each.undone and each.run == stream_of(run)), default=0)
+    deleted_ms = last_deletion_ms(view, run)
     return [report for report in reports_of(view.ctx, run) if report.started_ms > deleted_ms]
 
 

@@ -13,6 +13,7 @@ from node.demo.local_fleet import LocalFleet
 from node.watch.private_directory import private_directory
 from tests.e2e.test_run_local_files import kill
 from tests.support.agents import running
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.rented import Machine, token_of
 from tests.support.trees import safetensors, write
 
@@ -61,6 +62,7 @@ def test_a_base_model_and_logs_belong_to_no_run_but_saves_in_any_directory_do(ma
     assert train(machine, "two") == UNFINISHED, machine.said()
 
 
+@pytest.mark.soak
 def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(
     fleet: LocalFleet, machine: Machine
 ) -> None:
@@ -73,6 +75,7 @@ def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(
     assert (machine.outputs / "walkers.xyz").read_text() == "unsent\n"
 
 
+@pytest.mark.soak
 def test_the_saves_of_a_release_without_records_are_recognized(machine: Machine) -> None:
     assert train(machine, "old") == UNFINISHED, machine.said()
     shutil.rmtree(private_directory(machine.outputs, machine.data))
@@ -86,6 +89,19 @@ def test_the_saves_of_a_deleted_run_are_not_inherited(machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
     assert machine.spore("rm", "watch/gone", "--yes") == 0, machine.said()
     assert_refused(machine, "other", "run gone")
+    assert_refused(machine, "gone", "deleted run gone")
+    (machine.outputs / "walkers.xyz").unlink()
+    assert [train(machine, "gone"), train(machine, "gone")] == [UNFINISHED] * 2, machine.said()
+
+
+@pytest.mark.soak
+def test_runs_in_a_bucket_know_each_others_saves(store: Store, tmp_path: Path) -> None:
+    to = ("--to", f"{store.new_bucket()}/runs")
+    with Machine(tmp_path / "disk", store.env) as machine:
+        assert train(machine, "high", *to) == UNFINISHED, machine.said()
+        assert_refused(machine, "low", "run high", *to)
+        assert machine.spore("restore", "high", machine.outputs, *to) == 0
+        assert train(machine, "low", *to) == UNFINISHED, machine.said()
 
 
 def test_the_command_lists_only_its_own_files(fleet: LocalFleet, machine: Machine, tmp_path: Path) -> None:

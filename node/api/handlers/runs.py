@@ -25,7 +25,7 @@ from protocol.holds import Cause
 from protocol.steps import step_of
 from protocol.streams import order, regressions, save_rollback
 from protocol.streams.leases import LEASES, lease_of
-from protocol.streams.run_health import RunHealth, is_recent, run_names
+from protocol.streams.run_health import RunHealth, is_recent, last_deletion_ms, run_names
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
 from protocol.streams.watch_retention import Suspect, WatchPolicy
 from protocol.values import Record, text_in
@@ -49,6 +49,7 @@ class RunState(TypedDict):
     state: str
     node: str
     here: bool
+    deleted_ms: int  # when `spore rm` last deleted a run of this name, or 0
 
 
 class RunNews(TypedDict):
@@ -156,6 +157,7 @@ class RunsHandler:
             "state": state,
             "node": node,
             "here": here,
+            "deleted_ms": last_deletion_ms(self.agent.core.streams, run),
         }
 
     async def run_begin(self, run: str, token: str, force: bool) -> RunNews:
