@@ -5,7 +5,8 @@
 - `snapshotter` brings a listing up to date in a thread, in these steps:
   1. `root` refuses a directory that is unmounted or half restored. `rechecks` and `scan` find the changes.
   2. `change_reader` groups them into batches. `checkpoints`, `readiness` and `file_sets` decide which are whole.
-  3. `capture` decides about each file. `file_store`, `databases` and `parts` store the content.
+     For `spore run`, `run_reader` extends it: `saves` groups the files of any format, and `save_gate` admits them.
+  3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.
   4. `staging` enters the batches into the listing. `removals` and `lost_parts` remove entries from it.
 - `exclusions` and `access` decide which files are read. `protocol.streams` decides which snapshots are kept.
 """

@@ -204,12 +204,17 @@ class RunReader(ChangeReader):
             return
         capture = self._capture
         pending = self._update.pending
-        if any(why is OPEN and path not in capture.continuous for path, why in pending.items()):
+        globs = self._settings.checkpoint_globs
+        is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
+        open_files = {path for path, why in pending.items() if why is OPEN} - capture.continuous
+        if is_checkpoint:  # a new file that belongs to no save displaces nothing
+            capture.continuous |= {
+                path for path in open_files - {*self._pending_saves()} if not self._listing.get(path)
+            }
+        if open_files - capture.continuous:
             time.sleep(NOTICE_SECONDS)  # `spore run` learns from this save that a file is continuous
             capture.continuous |= UnclosedFiles.read(self._access.root).continuous()
         paths = {*capture.continuous, *capture.pacing.next_copy_at} - self._read_paths
-        globs = self._settings.checkpoint_globs
-        is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
         changes = self._scanner.scan(dict.fromkeys(map(parent_of, paths), False))
         self._deadline = float("inf")
         for folder, found in changes.folders.items():

@@ -49,10 +49,16 @@ class Watched:
         done.set_result(None)
         return done
 
-    def snapshot(self, hints: dict[str, bool] | None = None, settle_seconds: float = 0, urgent: bool = True) -> Update:
+    def snapshot(
+        self,
+        hints: dict[str, bool] | None = None,
+        settle_seconds: float = 0,
+        urgent: bool = True,
+        settings: Settings | None = None,
+    ) -> Update:
         self.added = []
         hints = {"": True} if hints is None else self.snapshotter.rescans() | hints
-        update = self.snapshotter.update(hints, Settings(settle_seconds, 0, 0, urgent))
+        update = self.snapshotter.update(hints, settings or Settings(settle_seconds, 0, 0, urgent))
         if self.listing.changed and not update.trouble:
             self.indexes.append(self.listing.seal(self.snapshotter.parts.page).encode())
             self.listing.changed = False

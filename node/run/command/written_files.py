@@ -115,6 +115,9 @@ class WrittenFiles:
         """Note a new directory, a file that it already has, or a file that was renamed to this path."""
         self.closed.pop(path, None)
         self.closed[path] = Write(path, closed_at=time.monotonic(), has_arrived=True)
+        if self.open and resembles_save(path) and os.path.isfile(f"{self._root}/{path}"):
+            for other in self.open.values():
+                other.outlasted.setdefault(pattern_of(path), [self.closed[path]])
 
     def _detect_append(self, write: Write, earlier: Write | None) -> None:
         """Compare a closed file with its previous state, because an append is often too short for a survey.

@@ -86,6 +86,16 @@ CASES = {
         set(),
     ),
     "binary after a line of JSON": (python("f = begin('a', b'{}\\n\\0\\1'); die()"), {"a"}),
+    "open across a save": (python("f = begin('step5.xtc'); begin('md.cpt').close(); time.sleep(0.3); stop()"), set()),
+    "open across the file of another rank": (
+        python("f = begin('model_a.chk'); begin('model_b.chk').close(); time.sleep(0.3); stop()"),
+        {"model_a.chk"},
+    ),
+    "a save that is open across a report": (
+        python("f = begin('state.chk'); begin('status.json').close(); time.sleep(0.3); stop()"),
+        {"state.chk"},
+    ),
+    "mapped": (python("import mmap; f = begin('state.dat', mode='w+b'); m = mmap.mmap(f.fileno(), 0); stop()"), set()),
 }
 
 

@@ -1,0 +1,182 @@
+"""Tests that each snapshot of a run is one moment, and that a wrong guess about a save loses nothing."""
+
+import os
+import random
+import time
+
+import pytest
+
+from node.watch import continuous, deltas, snapshotter
+from node.watch.checkpoints import checkpoints_in
+from node.watch.settings import Settings
+from node.watch.unclosed import PAUSE_SECONDS, Mark, record_unclosed
+from tests.support.checkpoints import saved
+from tests.support.snapshots import Watched
+from tests.support.trees import write
+
+OLD, NEW = b"\1" * 5000, b"\2" * 5000
+HAND_WRITTEN = ("pytorch_model.bin", "training_args.bin", "optimizer.pt")
+
+
+class Run(Watched):
+    def update(self, ended=False, globs=()):
+        """Take a snapshot that nobody waits for while the command runs, in which open files are due once an hour."""
+        return self.snapshot(
+            settings=Settings(
+                0, 3600, 0, urgent=ended, is_supervised=not ended, checkpoint_globs=globs, is_attempt=True
+            )
+        )
+
+    def saved_earlier(self, *paths):
+        for path in paths:
+            os.utime(write(self.top / path, OLD), (1000, 1000))
+        assert not self.update().pending
+
+    def mark(self, path, mark):
+        record_unclosed(str(self.top), [path], mark)
+
+    def files(self):
+        target = self.top.with_name(f"back-{time.monotonic_ns()}")
+        self.restore(target)
+        return {str(path.relative_to(target)): path.read_bytes() for path in target.rglob("*") if path.is_file()}
+
+
+@pytest.fixture
+def run(tmp_path):
+    return Run(tmp_path)
+
+
+def test_the_files_of_an_overwritten_save_change_together(run):
+    run.saved_earlier("actor.xyz", "critic.xyz")
+    write(run.top / "actor.xyz", NEW)
+    write(run.top / "game-1.sgf", b"unrelated")
+    with (run.top / "critic.xyz").open("wb", buffering=0) as file:
+        file.write(NEW)
+        assert set(run.update().pending) == {"actor.xyz", "critic.xyz"}
+        assert run.files() == {"actor.xyz": OLD, "critic.xyz": OLD, "game-1.sgf": b"unrelated"}
+    assert not run.update().pending
+    assert run.files() == {"actor.xyz": NEW, "critic.xyz": NEW, "game-1.sgf": b"unrelated"}
+
+
+def test_a_torn_file_does_not_undo_an_unrelated_save(run):
+    run.saved_earlier("state.chk")
+    write(run.top / "state.chk", NEW)
+    write(run.top / "sample_7.png", b"half")
+    run.mark("sample_7.png", Mark.UNCLOSED)
+    assert set(run.update(ended=True).pending) == {"sample_7.png"}
+    assert run.files()["state.chk"] == NEW
+
+
+@pytest.mark.parametrize("ending", ["none", "orderly", "exception"])
+def test_a_shorter_save_counts_unless_an_exception_follows_it(run, ending):
+    run.saved_earlier("state.chk")
+    path = write(run.top / "state.chk", NEW[:2000])
+    assert set(run.update().pending) == {"state.chk"}
+    expected = {"state.chk": NEW[:2000]}
+    if ending == "none":
+        os.utime(path, (0, time.time() - PAUSE_SECONDS))
+    if ending == "exception":
+        run.mark("state.chk", Mark.UNWOUND)
+        expected = {"state.chk": OLD, "state.chk~incomplete": NEW[:2000]}
+    run.update(ended=ending != "none")
+    assert run.files() == expected
+
+
+@pytest.mark.parametrize("name", ["round", "epoch_"])
+def test_a_directory_with_fewer_files_is_kept_beside_its_predecessor_after_an_abort(run, name):
+    run.saved_earlier(f"{name}1/a", f"{name}1/b")
+    write(run.top / f"{name}2/a", NEW)
+    run.mark(f"{name}2/a", Mark.LAST)
+    for _ in range(2):
+        assert set(run.update(ended=True).pending) == {f"{name}2"}
+        assert run.files() == {f"{name}1/a": OLD, f"{name}1/b": OLD, f"{name}2~incomplete/a": NEW}
+
+
+def test_saves_that_alternate_between_two_files_do_not_wait_for_each_other(run):
+    run.saved_earlier("state_a.chk")
+    os.utime(write(run.top / "state_b.chk", OLD), (2000, 2000))
+    run.update()
+    os.utime(write(run.top / "state_a.chk", NEW), (3000, 3000))
+    run.mark("state_a.chk", Mark.LAST)
+    assert not run.update(ended=True).pending
+
+
+def test_the_directory_of_a_new_training_is_not_compared_with_that_of_the_last(run):
+    run.saved_earlier("version_0/state_1.chk", "version_0/state_2.chk")
+    write(run.top / "version_1/state_3.chk", NEW)
+    run.mark("version_1/state_3.chk", Mark.LAST)
+    assert not run.update(ended=True).pending
+
+
+@pytest.mark.parametrize(
+    ("steps", "globs", "is_offered"), [(1, (), False), (2, (), True), (1, ("checkpoint-*",), True)]
+)
+def test_hand_written_checkpoints_with_the_trainers_names_are_stored(run, steps, globs, is_offered):
+    paths = [f"checkpoint-{step + 1}/{name}" for step in range(steps) for name in HAND_WRITTEN]
+    for path in paths:
+        write(run.top / path, saved(1))
+        run.mark(path, Mark.LAST)
+    assert not run.update(ended=True, globs=globs).pending
+    assert run.files().keys() == set(paths)
+    assert [found.whole for found in checkpoints_in(run.top, globs)] == [True] * steps * is_offered
+
+
+def test_a_directory_that_a_framework_rule_refuses_is_kept_if_the_command_went_on(run):
+    write(run.top / "checkpoint-1/trainer_state.json", b'{"global_step": 500}')
+    run.update(ended=True)
+    assert run.files() == {"checkpoint-1~incomplete/trainer_state.json": b'{"global_step": 500}'}
+
+
+@pytest.mark.parametrize("name", ["frames.dcd", "logs/loss.csv"])
+@pytest.mark.parametrize("save", ["state.chk", "step-1/state.chk"])
+def test_an_open_file_is_read_with_a_save_although_it_is_not_due(run, name, save):
+    with write(run.top / name, b"\0\n").open("ab", buffering=0) as file:
+        run.mark(name, Mark.CONTINUOUS)
+        run.update()
+        file.write(b"2\n")
+        run.update()
+        assert run.files() == {name: b"\0\n"}
+        write(run.top / save, NEW)
+        run.update()
+        assert run.files() == {name: b"\0\n2\n", save: NEW}
+
+
+def test_a_new_open_file_accompanies_a_save_before_it_is_recorded_as_continuous(run):
+    with write(run.top / "frames.dcd", OLD).open("ab"):
+        write(run.top / "state.chk", NEW)
+        run.update()
+    assert run.files() == {"frames.dcd": OLD, "state.chk": NEW}
+
+
+def test_a_continuous_file_costs_its_change_also_after_a_restore(run):
+    path = write(run.top / "frames.dcd", random.Random(0).randbytes(64 * continuous.PAGE_BYTES))
+    run.mark("frames.dcd", Mark.CONTINUOUS)
+    run.update(ended=True)
+    path.chmod(0o600)  # a new stamp, as after a restore
+    parts = run.snapshotter.parts
+    run.snapshotter = snapshotter.Snapshotter(run.access, run.listing, parts, (), lambda _: None, time.time_ns())
+    run.update(ended=True)
+    with path.open("r+b", buffering=0) as file:
+        file.write(b"header")
+        file.seek(0, os.SEEK_END)
+        file.write(b"frame")
+        run.update(ended=True)
+    assert run.added_bytes == continuous.PAGE_BYTES + len(b"frame")
+    assert run.files() == {"frames.dcd": path.read_bytes()}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_writes_to_a_sparse_file_are_restored_from_a_bounded_number_of_parts(run, monkeypatch, seed):
+    monkeypatch.setattr(continuous, "PAGE_BYTES", 8192)
+    monkeypatch.setattr(deltas, "EXTENTS_MAX", 64 if seed % 2 else 2048)
+    draw = random.Random(seed)
+    path = run.top / "buffer"
+    with path.open("w+b", buffering=0) as file:
+        run.mark("buffer", Mark.CONTINUOUS)
+        for _ in range(40):
+            os.pwrite(file.fileno(), draw.randbytes(draw.randrange(30_000)), draw.randrange(2 << 20))
+            if draw.random() < 0.05:
+                file.truncate(draw.randrange(3 << 20))
+            run.update(ended=True)
+            assert run.files() == {"buffer": path.read_bytes()}
+            assert len(run.listing.index.parts) <= deltas.PARTS_MAX
