@@ -1,0 +1,92 @@
+"""Programs with generated ways of saving continue from their last whole save, however their attempt ends.
+
+The reference is the program's own disk before the interrupted save. Every snapshot that the test sees on the way must
+be one moment of the program too, because the machine could have vanished then.
+"""
+
+import shutil
+import sys
+from ast import literal_eval
+from contextlib import ExitStack
+
+import pytest
+
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.restore import restore
+from tests.support.agents import running
+from tests.support.rented import Machine, token_of
+from tests.trainers import generated
+from tests.trainers.generated import LAST_WHOLE_STEP, STEPS, Program
+
+EXIT_CODES = {"sigterm": 75, "sigkill": 137, "exception": 1}
+SITUATIONS = [
+    ("vanish", "another disk"),
+    *((end, disk) for end in EXIT_CODES for disk in ("another disk", "same disk")),
+]
+SEEDS_IN_CI = len(SITUATIONS)
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with running({"keeper": {}}) as started:
+        yield started
+
+
+def has_step(fleet, seed, folder, step):
+    """Restore the newest snapshot on the keeper, and load it as the program would."""
+    shutil.rmtree(folder, ignore_errors=True)
+    try:
+        restore(fleet.nodes["keeper"].folder, f"seed{seed}", folder)
+    except CommandError:  # there is no snapshot yet
+        return False
+    program = Program(seed, folder)
+    loaded = program.load()
+    assert step - 1 <= loaded <= step, program
+    if pointed := program.pointed_step():
+        assert program.files(pointed)[0].exists(), program
+    return loaded == step and pointed == (step if program.has_pointer else 0)
+
+
+def names_in(folder):
+    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
+
+
+def without_sidecars(names):
+    return [name for name in names if not name.endswith(("-wal", "-shm"))]
+
+
+@pytest.mark.parametrize(
+    "seed", [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.soak) for seed in range(140)]
+)
+def test_a_generated_program_continues_from_its_last_whole_save(fleet, tmp_path, seed):
+    ending, disk = SITUATIONS[seed % len(SITUATIONS)]
+    name = f"seed{seed}"
+    print(disk, Program(seed, "", ending))
+    with ExitStack() as machines:
+        machine = machines.enter_context(Machine(tmp_path / "disk").join(token_of(fleet), f"first-{seed}"))
+        command = [sys.executable, "-S", generated.__file__, seed, machine.outputs]
+        machine.start(name, [*command, ending])
+        for step in range(1, LAST_WHOLE_STEP + 1):
+            machine.heard(f"waiting for go-{step}")
+            fleet.until(lambda step=step: has_step(fleet, seed, tmp_path / "seen", step), f"step {step} is stored")
+            expected = names_in(machine.outputs)
+            machine.outputs.with_name(f"go-{step}").touch()
+        machine.heard("waiting for end")
+        with Client(machine.data) as client:  # the agent sees the unfinished save
+            client.ask("snapshot", name=name, timeout_seconds=1)
+        if ending == "sigterm":
+            machine.process.terminate()
+        elif ending != "vanish":
+            machine.outputs.with_name("end").touch()
+        if ending != "vanish":
+            assert machine.wait() == EXIT_CODES[ending], machine.said()
+        if disk == "another disk":
+            machine.destroy()
+            machine = machines.enter_context(Machine(tmp_path / "disk").join(token_of(fleet), f"second-{seed}"))
+
+        assert machine.run(name, command) == 0, machine.said()
+        start, seen = machine.heard(r"continuing from (\d+) with (.*)").groups()
+        assert int(start) == LAST_WHOLE_STEP
+        assert without_sidecars(literal_eval(seen)) == without_sidecars(expected)
+        assert has_step(fleet, seed, tmp_path / "seen", STEPS)
