@@ -23,6 +23,7 @@ from node.watch.next_save import NextSave
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
+from node.watch.private_directory import volume_of_run
 from node.watch.scan import NO_STAMP, stamp_of
 from node.watch.settings import Settings
 from protocol.steps import step_of
@@ -232,6 +233,8 @@ class FileStore:
         copy_max_bytes = status.st_size if may_be_rewritten else self.settings.copy_max_bytes
         top = Path(self._access.root)
         volume = WatchedVolume((top.parent, top), self.next_save.keep_free_bytes())
+        if self.settings.is_attempt:
+            volume = volume_of_run(top, volume.keep_free_bytes)
         number, text = self._parts.file(OutsideFile(fd, top / path, signature_of(status), copy_max_bytes, volume))
         return text, ((number, 0, status.st_size),)
 

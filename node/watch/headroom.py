@@ -50,5 +50,5 @@ async def tidy_volumes(context: AgentContext, watches: Mapping[str, Watch]) -> N
         await asyncio.sleep(TIDY_SECONDS)
         if watches or context.core.backlog.bytes:
             tops = [Path(watch.registration.path) for watch in watches.values()]
-            parents = [top.parent for top in tops]  # `.spore-held` is beside a watched directory, or else inside it
+            parents = [parent for top in tops for parent in top.parents]  # `.spore-held` may be in any of them
             await in_thread(partial(context.blobstore.tidy_volumes, {*tops, *parents}))

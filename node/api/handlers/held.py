@@ -17,6 +17,7 @@ from node.api import responses as r
 from node.api.handlers.put import PutHandler
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
+from node.watch.private_directory import volume_of_hook
 from protocol.errors import Code, reason_of
 from protocol.maintenance.headroom import needed_bytes
 from protocol.steps import step_of
@@ -24,7 +25,6 @@ from storage.archive.tree import read_tree
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.outside import OutsideFile
 from storage.blobstore.safe_paths import signature_of
-from storage.blobstore.volume_links import WatchedVolume
 from storage.errors import StoreError
 
 
@@ -63,7 +63,7 @@ class HeldHandler:
             if status.st_ino != inode or not stat.S_ISREG(status.st_mode):
                 raise _cannot_hold(path, "it sees another file there")
             access.check(fd, status)
-            volume = WatchedVolume((path.parent,), self._kept_free_bytes(status.st_size))
+            volume = volume_of_hook(path.parent, self.agent.directory, self._kept_free_bytes(status.st_size))
             # A hard link does not protect a file such as last.ckpt, which the next save may overwrite in place.
             copy_max_bytes = status.st_size if step_of(path.name) is None else 0
             accepted = self.agent.blobstore.hold_file(

@@ -25,6 +25,7 @@ from node.watch.access import Access
 from node.watch.content import BLOCK_BYTES, blocks
 from node.watch.parts import MODE, Parts
 from node.watch.paths import name_of, with_parents
+from node.watch.private_directory import volume_of_hook, volume_of_run
 from node.watch.scan import stamp_of
 from protocol.errors import Code, Reason, SporeError
 from protocol.maintenance.headroom import needed_bytes
@@ -104,8 +105,10 @@ class ShareUpload:
         top = Path(access.root)
         routing = self._context.fleet.routing_for(self._context.node)
         keep_free_bytes = needed_bytes(tree.size_bytes) + routing.min_free_bytes
-        held_parents = (top.parent, top) if folder else (top.parent,)  # `.spore-held` must not be in the checkpoint
-        volume = WatchedVolume(held_parents, keep_free_bytes)
+        if folder:
+            volume = volume_of_run(top, keep_free_bytes)
+        else:  # `.spore-held` must not be in the checkpoint
+            volume = volume_of_hook(top.parent, self._context.directory, keep_free_bytes)
         for member, mtime_ns in zip(members, tree.mtimes_ns, strict=True):
             if stop():
                 raise FileChangingError("the watch has ended")
