@@ -43,7 +43,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "snapshots a checkpoint that changed while it was read",
         "node/watch/change_reader.py",
-        "        if mark_of(folder, self._scanner.excluded_in(path)) != before.mark:\n",
+        "        if mark_of(folder, self._unchecked_in(path)) != before.mark:\n",
         "        if False:\n",
         f"{SNAPSHOTS} changes_while_it_is_read",
     ),
