@@ -119,18 +119,32 @@ def folder_of(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def newest_of(saved_ns: Mapping[str, int]) -> str | None:
+def newest_of(saved_ns: Mapping[str, int], depths: Mapping[str, int] | None = None) -> str | None:
     """Return the checkpoint that a run continues from, given the save time of each whole one.
 
-    Within a series the step decides, because a copy has a new modification time. The time decides only if neither
-    checkpoint is behind the other, and between series whose names are equally suitable.
+    Between series whose names are equally suitable, the depth decides (`streams.resuming`), and then the time.
+    """
+    depths = depths or {}
+
+    def rank(path: str) -> tuple[tuple[bool, ...], int, int, int]:
+        return _suitability(path), depths.get(path, 0), saved_ns[path], step_of(path) or 0
+
+    return max(heads_of(saved_ns, depths).values(), key=rank, default=None)
+
+
+def heads_of(saved_ns: Mapping[str, int], depths: Mapping[str, int]) -> dict[str, str]:
+    """Return the newest checkpoint of each series, which has its greatest depth.
+
+    Within a depth the step decides, because a copy has a new modification time. The time decides only if neither
+    checkpoint is behind the other.
     """
     heads: dict[str, str] = {}
-    for path in sorted(saved_ns, key=lambda path: (saved_ns[path], counts_in(path), path)):
+    for path in sorted(saved_ns, key=lambda path: (depths.get(path, 0), saved_ns[path], counts_in(path), path)):
         series = series_key(path)
-        if not is_behind(path, heads.get(series, path)):
+        head = heads.get(series, path)
+        if not is_behind(path, head) or depths.get(path, 0) > depths.get(head, 0):
             heads[series] = path
-    return max(heads.values(), key=lambda path: (_suitability(path), saved_ns[path], step_of(path) or 0), default=None)
+    return heads
 
 
 def is_called_latest(path: str) -> bool:

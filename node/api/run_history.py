@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypedDict
 
-from protocol.holds import Cause, Hold, explanation
+from protocol.holds import PRECAUTIONS, Cause, Hold, explanation
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
@@ -30,17 +30,17 @@ class ProtectionRow(TypedDict):
 
 
 def protections_of(view: StreamView, run: str) -> list[ProtectionRow]:
-    """List a run's protected snapshots and saves, oldest first. The other hosts' own snapshots are left out."""
+    """List the protections that deserve a warning, oldest first. The other hosts' own snapshots are left out."""
     stream, rows = stream_of(run), list[ProtectionRow]()
     for hold in view.retirements.holds_below(stream):
         is_meant = not hold.label and hold.is_active(view.ctx.now_ms) and hold.cause != Cause.HANDED_OVER
-        index = view.at(hold.stream, hold.position) if is_meant else None
+        index = view.at(hold.stream, hold.position) if is_meant and hold.cause not in PRECAUTIONS else None
         if index is None or view.trash.hides(index) or not (hold.stream == stream or is_shared(index)):
             continue
         checkpoint = called(index.name).removeprefix(f"{stream}/") if is_shared(index) else Summary.of(index).checkpoint
         if hold.cause == Cause.ABANDONED and _is_behind(view, run, index):
             continue
-        is_new_start = hold.cause in (Cause.STARTED_AGAIN, Cause.NAME_TAKEN)
+        is_new_start = hold.cause == Cause.STARTED_AGAIN
         if is_new_start and not checkpoint and view.names(stream) != view.names(stream, shared=False):
             continue  # the run's checkpoints are saves, and going back to this snapshot would restore none
         rows.append(

@@ -587,12 +587,16 @@ ROUTES: Mapping[str, Route] = {
             "interval_seconds": _SECONDS,  # the time between such saves
         },
     ),
+    # Scans the directory, and lists its last 256 whole checkpoints.
+    "run_checkpoints": Route("runs", {"name": _TEXT}, takes_user=True),
     # Scans the directory, and begins to observe whether another program reads one of some files.
     "run_expect": Route(
         "runs",
         {
             "name": _TEXT,  # the watch's name or path
             "files": Argument(list),  # up to 256 paths in its directory
+            "checkpoint": Argument(str, None),  # the one that the command is given; the first files belong to it
+            "depths": _FLAG,  # once the command has loaded it, its saves count as newer whatever their steps
         },
         takes_user=True,
     ),
@@ -602,6 +606,7 @@ ROUTES: Mapping[str, Route] = {
         "runs",
         {
             "name": _TEXT,  # the watch's name or path
+            "saved": Argument(str, None),  # the first checkpoint that the command has saved
         },
         takes_user=True,
     ),

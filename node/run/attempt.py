@@ -29,7 +29,6 @@ from node.run.writer import directories
 from node.run.writer.protections import describe_other_writer
 from node.workflows.errors import usage_errors
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
-from protocol.streams.summary import command_of
 
 
 def run_command(options: Options) -> int:
@@ -200,7 +199,7 @@ class _Attempt:
         snapshots = self._resumption().snapshots()
         if not snapshots:
             return
-        if writer := describe_other_writer(snapshots[0], options.folder, command_of(options.command)):
+        if writer := describe_other_writer(snapshots[0], options.folder, options.command):
             say(f"{options.name} was last written in {writer}; if that is another run, choose another --name")
 
     def _report_finished_before(self) -> None:
@@ -245,7 +244,7 @@ class _Attempt:
         deleted = self._deliberately_deleted(ending, observer)
         left_out: list[str] = []
         why_unsafe = self._flush(ending, deleted, left_out)
-        observer.finish()  # after the flush, which may have a deadline
+        observer.finish(ending.preempted or ending.interrupted)  # after the flush, which may have a deadline
         if why_unsafe:
             held.agent.keep_uploading()
             message = f"the command exited with {ending.code}, but {options.name} is not safe: {why_unsafe}"

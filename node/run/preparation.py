@@ -87,7 +87,7 @@ class Preparation:
         observer = Observer(self._options, is_first_host, say, self._held.events)
         self._held.observer = observer
         with self._held.watches.ending_on_error():
-            observer.choose(start.checkpoint)
+            observer.choose(start.checkpoint, self._held.agent.ask_if_supported)
         return observer
 
     def _prepare_as_only_writer(self) -> Start:

@@ -7,6 +7,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from node.watch.terms import Choice
+
 
 @dataclass(slots=True)
 class Request:
@@ -15,7 +17,7 @@ class Request:
     needs_full_scan: bool = False
     has_writer_ended: bool = False  # no command is writing, so no file has to settle
     has_writer_succeeded: bool = False  # nothing will complete a checkpoint that seems incomplete
-    starts_command: bool = False  # a command starts after this update, and its reads are to be watched
+    choice: Choice | None = None  # a command starts after this update, and its reads are to be watched
     done: asyncio.Event = field(default_factory=asyncio.Event)
 
 

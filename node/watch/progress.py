@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from node.ingest.checkpoints.names import is_log
-from node.watch.reads import Reads
+from node.ipc import runs
+from node.watch.checkpoint_globs import matches
+from node.watch.paths import with_parents
+from node.watch.read_probe import Expectation, ReadProbe, Verdict, state_among
+from node.watch.registry import Registration
+from node.watch.terms import Choice
 from node.watch.update import Update
 from protocol.holds import Cause
-from protocol.steps import step_of
-from protocol.streams import regressions
+from protocol.steps import folder_of, is_behind, is_setting, newest_of, step_of
+from protocol.streams import regressions, resuming
+from protocol.streams.resuming import Saved
 from protocol.streams.summary import Summary, shortened
 from storage.snapshots.listing import REWRITTEN_MAX, Listing
 
-FILES_MAX = 1_000  # of one checkpoint that are watched for reads
+FILES_MAX = 1_000  # of one checkpoint, among which the files to observe are chosen
+OBSERVED_MAX = 32  # files of each checkpoint that `spore run` has not named
 
 
 @dataclass(slots=True)
@@ -23,96 +30,157 @@ class _Changes:
     """The events since the last snapshot."""
 
     saved: bool = False  # the listing has a new checkpoint
+    verdict: Verdict | None = None  # at the last save, unless that had only a run's settings
     replaced: bool = False  # the directory has another device or inode
-    earlier: Mapping[str, int] = field(default_factory=dict)  # the checkpoints of that snapshot
+    earlier: Mapping[str, Saved] = field(default_factory=dict)  # the checkpoints of that snapshot
 
 
 class Progress:
     """Follows one listing. Methods run in the watch's thread, or on the event loop while that thread does not run.
 
     `known` has the highest `save` and `change` of the stream, so that no other branch has the same numbers.
-    `awaited_read` says that the agent restarted while it waited for a command to read its checkpoint.
     """
 
-    def __init__(self, listing: Listing, known: Summary, awaited_read: bool = False) -> None:
-        self._is_unobserved = awaited_read
+    def __init__(self, listing: Listing, known: Summary, registration: Registration, probe: ReadProbe) -> None:
         self._listing = listing
         self._highest_numbers = known
-        self._changes = _Changes(earlier=dict(listing.index.checkpoints))
-        self._reads: Reads | None = None
+        self._registration = registration
+        self._probe = probe
+        self._may_warn = False  # the command was given a checkpoint, and has not been found to start over
+        self.awaits_read = registration.awaits_read  # the command has neither loaded its checkpoint nor saved
+        index = listing.index
+        self.checkpoints = {path: Saved(ns, index.depths.get(path, 0)) for path, ns in index.checkpoints.items()}
+        self._changes = _Changes(earlier=self.checkpoints)
         listing.rewritten.clear()
 
-    def expect_read(self, root: str, newest: str) -> None:
-        """Begin to watch whether the command reads the `newest` checkpoint, or one that may have been saved with it.
+    def newest(self) -> str | None:
+        """Return the listing's newest checkpoint."""
+        return self._newest_among(self.checkpoints)
 
-        A command that saves without such a read has started over, so the earlier history must then be protected.
+    def _newest_among(self, checkpoints: Mapping[str, Saved]) -> str | None:
+        depths = {path: each.depth for path, each in checkpoints.items()}
+        return newest_of(self._selected(checkpoints), depths)
+
+    def _selected(self, checkpoints: Mapping[str, Saved]) -> dict[str, int]:
+        """Return the save times of the checkpoints that `--checkpoints` selects, or of all if it selects none."""
+        paths = [path for path in checkpoints if matches(self._registration.checkpoint_globs, path)]
+        return {path: checkpoints[path].saved_ns for path in paths or checkpoints}
+
+    def expect_read(self, choice: Choice, pending: Collection[str] = ()) -> None:
+        """Begin to observe which checkpoint the command loads. The agent still has to read the `pending` paths.
+
+        Without a choice, as in a run's further directory, the newest checkpoint is observed to protect the history.
         """
-        checkpoint_of: dict[str, str] = {}
-        for checkpoint in regressions.saved_with(newest, self._listing.index.checkpoints):
-            for path in self._files_to_watch(checkpoint):
-                checkpoint_of[path] = checkpoint
-        self.close()
-        self._reads = Reads(root, checkpoint_of) if checkpoint_of else None
+        files = {path: self._checkpoint_with(path, choice.checkpoint) for path in choice.files}
+        chosen = next(iter(files.values()), self.newest())
+        if chosen is None:
+            return
+        equivalents = list(dict.fromkeys(files.values()))
+        for checkpoint in (chosen, *self._alternatives_to(chosen)):
+            if checkpoint not in equivalents:
+                for path in self._state_files(checkpoint):
+                    files.setdefault(path, checkpoint)
+        unread = {files[path] for path in files if any(top in pending for top in ("", *with_parents(path)))}
+        observed = {path: checkpoint for path, checkpoint in files.items() if unread.isdisjoint((chosen, checkpoint))}
+        self._probe.expect(Expectation(chosen, observed, equivalents, self.checkpoints if choice.uses_depths else {}))
+        self.awaits_read = bool(self.checkpoints)
+        is_first_host = not (self._registration.job or {}).get("host")  # the others may get the state from it
+        self._may_warn = self.awaits_read and bool(choice.files) and is_first_host
 
-    def _files_to_watch(self, checkpoint: str) -> list[str]:
-        """Return the files whose read shows that a command has resumed from a checkpoint. Reading a log does not."""
+    def _checkpoint_with(self, file: str, chosen: str | None) -> str:
+        """Return the checkpoint that a file belongs to: the chosen one, a listed one, or else the file itself."""
+        tops = ("", *with_parents(file))
+        if chosen is not None and chosen in tops:
+            return chosen
+        return next((top for top in tops if top in self.checkpoints), file)
+
+    def _alternatives_to(self, chosen: str) -> list[str]:
+        """List the checkpoints that a command may prefer. Each directory's last comes first, as watches are limited."""
+        saved_ns = self._selected(self.checkpoints)
+        paths = sorted((path for path in saved_ns if resuming.is_alternative(path, chosen)), key=saved_ns.__getitem__)
+        last_by_folder = {folder_of(path): path for path in paths}
+        return [*last_by_folder.values(), *reversed(paths)]
+
+    def _state_files(self, checkpoint: str) -> list[str]:
         if checkpoint not in self._listing.folders:
             return [checkpoint]
-        entries = self._listing.below(checkpoint)
-        files = (entry.path for entry in entries if entry.type == "f" and not is_log(entry.path))
-        return list(islice(files, FILES_MAX))
-
-    @property
-    def awaits_read(self) -> bool:
-        """Whether the command should have read its restored checkpoint, and has not been seen to do so."""
-        return self._is_unobserved or (self._reads is not None and not self._reads.was_read)
-
-    def expect_unobserved(self) -> None:
-        """Note that the command has started before its reads could be watched."""
-        self._is_unobserved = True
-
-    def during(self, update: Callable[[], Update]) -> Update:
-        """Run an update of the listing, whose reads must not count as the command's."""
-        return update() if self._reads is None else self._reads.during(self._listing, update)
+        files = (entry.path for entry in self._listing.below(checkpoint) if entry.type == "f")
+        return state_among(list(islice(files, FILES_MAX)))[:OBSERVED_MAX]
 
     def after_update(self, update: Update, is_replaced: bool) -> None:
-        """Remember for the next snapshot whether an update found a new checkpoint, or another directory at the path."""
+        """Judge the saves that an update has found, and give them their depths. Runs in the watch's thread."""
         self._changes.saved |= update.saved
         self._changes.replaced |= is_replaced
+        index = self._listing.index
+        before = self.checkpoints
+        saves = [path for path, ns in index.checkpoints.items() if path not in before or before[path].saved_ns != ns]
+        globs = self._registration.checkpoint_globs
+        selected = [path for path in saves if not globs or matches(globs, path)]
+        verdict = self._probe.judge(sorted(selected, key=index.checkpoints.__getitem__))
+        if verdict.is_newest:
+            self.awaits_read = False
+        if update.saved and not (saves and all(map(is_setting, saves))):
+            self._changes.verdict = verdict
+        if saves or len(before) != len(index.checkpoints):
+            at_start = self._probe.expected.known if self._probe.expected else {}  # one may be unlisted for a while
+            self.checkpoints = resuming.with_depths(index.checkpoints, {**at_start, **before}, self._probe.descent)
+            index.depths = {path: each.depth for path, each in self.checkpoints.items() if each.depth}
 
     def regression(self) -> Cause | None:
-        """Return the regression that the next snapshot has, if its record will not show it.
+        """Return the regression that the next snapshot has, if its record will not show it or will not explain it.
 
-        There are three: the command saved without having read its checkpoint, it saved a lower step than before, or
-        files changed together with a mount. The history before such a snapshot must be protected from pruning.
+        There are three: the command saved without having read its checkpoint, the step is lower than before, or files
+        changed together with a mount. The history before such a snapshot must be protected from pruning.
         """
-        if self._has_trained() and self.awaits_read:
-            is_certain = self._reads is not None and not self._reads.is_blind
-            return Cause.NOT_RESUMED if is_certain else Cause.UNOBSERVED
-        if regressions.saved_lower_step(self._changes.earlier, self._listing.index.checkpoints):
-            return Cause.STEP_FELL
+        verdict = self._changes.verdict
+        if verdict is not None and verdict.started_over_with is not None and self._may_warn:
+            return Cause.NOT_RESUMED
+        fall = self._fall()
+        if verdict is not None and self.awaits_read:
+            has_loaded_alternative = verdict.state == runs.READ and not verdict.is_late
+            if fall is Cause.STEP_FELL and not has_loaded_alternative:
+                return fall
+            return Cause.UNOBSERVED if verdict.state == runs.UNOBSERVED else Cause.UNCONFIRMED
         has_other_mount = self._changes.replaced or self._listing.remounted
-        if has_other_mount and self._has_edits():
+        if has_other_mount and self._has_edits() and fall is not Cause.STEP_FELL:
             return Cause.MOUNT_CHANGED
-        return None
+        return fall
 
-    def _has_trained(self) -> bool:
-        """Whether a checkpoint was saved since the last snapshot, other than one that has only a run's settings."""
-        checkpoints = self._listing.index.checkpoints
-        return self._changes.saved and not regressions.saved_only_settings(self._changes.earlier, checkpoints)
+    def _fall(self) -> Cause | None:
+        """Return why a step is lower than in the last snapshot, or None. Only steps of one depth can be compared."""
+        earlier = self._changes.earlier
+        now = self.checkpoints
+        depth = max((each.depth for each in now.values()), default=0)
+        peers_now = {path: saved_ns for path, saved_ns in self._selected(now).items() if now[path].depth == depth}
+        descent = self._probe.descent
+        peers = {
+            path: each.saved_ns for path, each in earlier.items() if each.depth == depth or not descent.includes(path)
+        }
+        if regressions.saved_lower_step(peers, peers_now):
+            return Cause.STEP_FELL
+        previous = self._newest_among(earlier) or ""
+        newest = self.newest() or ""
+        if is_behind(newest, previous) and self._registration.is_attempt:
+            # With `save_total_limit=1`, only the best checkpoint stays at the end (transformers/trainer.py).
+            if earlier.get(newest) == now[newest]:
+                return Cause.NEWEST_DELETED
+            return Cause.RENUMBERED if descent.includes(newest) and previous not in peers else None
+        earlier_ns = {path: each.saved_ns for path, each in earlier.items()}
+        return Cause.RENUMBERED if regressions.saved_lower_step(earlier_ns, self._listing.index.checkpoints) else None
 
     def _has_edits(self) -> bool:
         """Whether a file other than a log was added, changed or removed. That is assumed if too many were to tell."""
         rewritten = self._listing.rewritten
         return len(rewritten) >= REWRITTEN_MAX or not all(map(is_log, rewritten))
 
-    def summary(self, before: Summary, newest: str | None, cause: Cause | None) -> Summary:
-        """Return the fields that describe the listing's content. `newest` is its newest checkpoint.
+    def summary(self, before: Summary, cause: Cause | None) -> Summary:
+        """Return the fields that describe the listing's content.
 
         `save` advances with each new checkpoint and `change` with each edit, beyond any that the stream has used.
         """
         listing = self._listing
         checkpoints = listing.index.checkpoints
+        newest = self.newest()
         save = before.save
         if self._changes.saved:
             save = max(before.save, self._highest_numbers.save) + 1
@@ -138,9 +206,11 @@ class Progress:
 
     def committed(self) -> None:
         """Begin to collect the events for the next snapshot. After a save, the command's read is no longer awaited."""
-        if self._has_trained():
-            self.close()
-        self._changes = _Changes(earlier=dict(self._listing.index.checkpoints))
+        verdict = self._changes.verdict
+        if verdict is not None:
+            self.awaits_read = False
+            self._may_warn &= verdict.started_over_with is None
+        self._changes = _Changes(earlier=self.checkpoints)
         self._listing.rewritten.clear()
         self._listing.remounted = False
 
@@ -148,11 +218,3 @@ class Progress:
         """Note an update that needed no snapshot. The same files on another mount are no regression."""
         self._changes.replaced = False
         self._listing.remounted = False
-
-    def close(self) -> None:
-        """Stop waiting for the command to read its checkpoint."""
-        self._is_unobserved = False
-        reads = self._reads
-        self._reads = None
-        if reads is not None:
-            reads.close()

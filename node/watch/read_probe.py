@@ -1,39 +1,69 @@
-"""Tells `spore run` whether its command has read one of some files, without counting the agent's own reads."""
+"""Decides whether an attempt's command has resumed. `spore run` and the protection of the history share the verdict."""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 
+from node.ingest.checkpoints.names import is_log
 from node.ipc import runs
 from node.watch.reads import Reads
 from node.watch.update import Update
+from protocol.steps import is_setting
+from protocol.streams import resuming
+from protocol.streams.resuming import Descent, Saved
 from storage.snapshots.listing import Listing
 
 BUSY_SECONDS = 2.0  # that a question waits for a running update
 
 
+@dataclass(frozen=True, slots=True)
+class Expectation:
+    """The checkpoints that a command may load."""
+
+    chosen: str
+    files: Mapping[str, str]  # the checkpoint of each file to observe, the most important first
+    equivalents: Collection[str] = ()  # were saved with `chosen`; the other checkpoints are alternatives
+    known: Mapping[str, Saved] = field(default_factory=dict)  # empty if the command's saves get no greater depth
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What is known of a command's use of its checkpoint. `state` is one of those in `node.ipc.runs`."""
+
+    state: str
+    checkpoint: str | None = None  # from which it has resumed
+    is_newest: bool = False  # that is the chosen one or an equivalent, and the command had not saved over its series
+    started_over_with: str | None = None  # the save that it made before; a later read does not undo that
+    is_late: bool = False  # it has read such a checkpoint only after a save
+
+
 class ReadProbe:
     """Belongs to one watch, all of whose updates must go through `during`. Methods block, so call them in a thread."""
 
-    def __init__(self, root: str) -> None:
+    def __init__(self, root: str, descent: Descent | None = None) -> None:
         self._root = root
         self._reads: Reads | None = None
         self._lock = threading.Lock()
+        self._first_save: str | None = None
+        self._loaded: list[str] = []  # the checkpoints that were read before that save
+        self._started_over_with: str | None = None
+        self.expected: Expectation | None = None
+        self.descent = descent or Descent()
 
-    def expect(self, files: Sequence[str]) -> None:
-        """Observe some files instead of the earlier ones. Nothing is observed if one is behind a symlink.
-
-        `state` then tells `spore run` whether its command has read one of them, and so has resumed. Symlinks are
-        refused because they may lead out of the watched directory. `state` is then UNOBSERVED.
-        """
-        folders = {os.path.join(self._root, os.path.dirname(path)).rstrip("/") for path in files}
+    def expect(self, expected: Expectation) -> None:
+        """Begin to observe a command. Nothing is observed if a file is behind a symlink, which may lead anywhere."""
+        folders = {os.path.join(self._root, os.path.dirname(path)).rstrip("/") for path in expected.files}
         is_inside = all(os.path.realpath(folder) == folder for folder in folders)
         with self._lock:
             if self._reads is not None:
                 self._reads.close()
-            self._reads = Reads(self._root, {path: path for path in files}) if is_inside else None
+            self._reads = Reads(self._root, expected.files) if is_inside else None
+            self._first_save = None
+            self._started_over_with = None
+            self.expected = expected
 
     def during(self, listing: Listing, update: Callable[[], Update]) -> Update:
         """Run an update, and discard the reads of the files that it may have opened."""
@@ -41,27 +71,49 @@ class ReadProbe:
             reads = self._reads
             return update() if reads is None else reads.during(listing, update)
 
-    def state(self) -> str:
-        """Return whether the command has read an observed file: READ or UNREAD, or a state that says why that is open.
+    def judge(self, saves: Sequence[str] = ()) -> Verdict:
+        """Return the verdict, given the command's new saves. The agent or `spore run` may notice a save first.
 
-        Those are SCANNING during a long update, UNOBSERVED if reads cannot be watched, and DOUBTFUL if the command's
-        read may have been discarded together with the agent's own. `spore run` tells the user by this whether the
-        command has resumed, or has started over.
+        The state is SCANNING during a long update, UNOBSERVED if reads cannot be watched, and DOUBTFUL if the command's
+        read may have been discarded together with the agent's own.
         """
         if not self._lock.acquire(timeout=BUSY_SECONDS):
-            return runs.SCANNING
+            return Verdict(runs.SCANNING)
         try:
             reads = self._reads
-            if reads is None:
-                return runs.UNOBSERVED
+            expected = self.expected
+            if reads is None or expected is None:
+                return Verdict(runs.UNOBSERVED)
             reads.poll()
-            if reads.was_read:
-                return runs.READ
-            if reads.is_blind:
-                return runs.UNOBSERVED
-            return runs.DOUBTFUL if reads.is_doubtful else runs.UNREAD
+            if self._first_save is None:
+                in_time = reads.checkpoints - reads.late
+                self._loaded = [path for path in dict.fromkeys(expected.files.values()) if path in in_time]
+                if expected.known:
+                    self.descent = resuming.descent_from(self._loaded, expected.chosen, expected.known)
+                training = (save for save in saves if resuming.is_same_training(save, expected.chosen))
+                self._first_save = next(training, None)
+            return self._verdict(reads, expected)
         finally:
             self._lock.release()
+
+    def _verdict(self, reads: Reads, expected: Expectation) -> Verdict:
+        """Judge the reads so far. A script that trains several models may read the chosen checkpoint after a save."""
+        read = reads.checkpoints
+        newest = [path for path in (expected.chosen, *expected.equivalents) if path in read]
+        for path in newest:
+            if path in self._loaded:
+                return Verdict(runs.READ, path, is_newest=True)
+        for path in self._loaded:
+            if self._first_save is not None and resuming.resumes_from(path, expected.chosen, self._first_save):
+                return Verdict(runs.READ, path)
+        if newest:
+            return Verdict(runs.READ, newest[0], started_over_with=self._started_over_with, is_late=True)
+        if self._started_over_with is None and (reads.is_blind or reads.is_doubtful):
+            return Verdict(runs.UNOBSERVED if reads.is_blind else runs.DOUBTFUL)
+        self._started_over_with = self._first_save
+        if self._first_save is None:  # that save will show what a read of an alternative meant
+            return Verdict(runs.UNREAD, next(iter(self._loaded), None))
+        return Verdict(runs.UNREAD, started_over_with=self._first_save)
 
     def close(self) -> None:
         """End the observation without blocking. One that a thread still uses is closed by the garbage collector."""
@@ -69,3 +121,19 @@ class ReadProbe:
         self._reads = None
         if reads is not None and not self._lock.locked():
             reads.close()
+
+
+def state_among(files: Sequence[str]) -> list[str]:
+    """Return those of a checkpoint's files that only a command that resumes would read, topmost first.
+
+    Only a limited number are observed, and that order keeps the top-level files of a checkpoint with many nested
+    shards. If the checkpoint has only logs and settings, all its files count.
+    """
+    state = [path for path in files if not _is_log_or_setting(path)]
+    return sorted(state or files, key=lambda path: (path.count("/"), len(path), path))
+
+
+def _is_log_or_setting(path: str) -> bool:
+    """Whether a command may read a checkpoint's file without resuming from it, as it may a configuration."""
+    name = path.rpartition("/")[2]
+    return is_log(path) or name.endswith((".json", ".yaml", ".yml", ".md")) or is_setting(name)

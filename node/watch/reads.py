@@ -15,9 +15,11 @@ from node.host import inotify
 from node.watch.deferral import QUEUED
 from node.watch.paths import with_parents
 from node.watch.update import Update
+from protocol.steps import series_key
 from storage.snapshots.listing import Listing
 
-FOLDERS_MAX = 64  # watched for one attempt; a trainer that resumes reads files in the first ones
+SERIES_MAX = 10_000  # of written files that are remembered; a cache may have millions of names
+FOLDERS_MAX = 256  # watched for one attempt; a trainer that resumes reads files in the first ones
 EVENTS_MAX = 4096  # decoded at once
 HIDING_SECONDS = 1.0  # a command may read its whole checkpoint during an update that takes longer
 
@@ -28,33 +30,46 @@ MASK = inotify.IN_OPEN | READ | WRITTEN | REPLACED | inotify.FOLDER_ONLY
 
 
 class Reads:
-    """Watches some files for reads. `files` maps each path below `root` to its checkpoint. Use one thread at a time."""
+    """Watches some files for reads. `files` maps each path below `root` to its checkpoint. Use one thread at a time.
+
+    A read of the first checkpoint ends the observation.
+    """
 
     def __init__(self, root: str, files: Mapping[str, str]) -> None:
         self.is_doubtful = False  # a read may have been discarded together with the agent's own
         self._root = root
         self._files = files
+        self._first = next(iter(files.values()), None)
         self._opened: set[str] = set()
         self._written: set[str] = set()
-        self._was_read = False
+        self._read: set[str] = set()  # checkpoints
+        self._written_series: set[str] = set()
+        self.late: set[str] = set()  # the checkpoints that were first opened after a new save in their series
         self._folders: dict[int, str] = {}
         self._inotify: inotify.Inotify | None = None
         try:
             self._inotify = inotify.Inotify()
-            for folder in sorted({os.path.dirname(path) for path in files}, key=len)[:FOLDERS_MAX]:
-                self._folders[self._inotify.add_watch(os.path.join(root, folder), MASK)] = folder
+            masks = {os.path.dirname(path): MASK for path in files}
+            for checkpoint in files.values():  # a new checkpoint directory appears beside the others
+                masks.setdefault(os.path.dirname(checkpoint), REPLACED | inotify.FOLDER_ONLY)
+            for folder, mask in list(masks.items())[:FOLDERS_MAX]:
+                self._folders[self._inotify.add_watch(os.path.join(root, folder), mask)] = folder
         except OSError:
             self.close()
 
     @property
     def is_blind(self) -> bool:
         """Whether reads may have been missed."""
-        return not self._folders and not self._was_read
+        return not self._folders and self._first not in self._read
 
     @property
     def was_read(self) -> bool:
-        """Whether a file was read, or is open and may be mapped. An open that truncates it is neither."""
-        return self._was_read or not all(map(self._is_empty, self._opened - self._written))
+        return bool(self.checkpoints)
+
+    @property
+    def checkpoints(self) -> set[str]:
+        """Those with a file that was read, or is open and may be mapped. An open that truncates it is neither."""
+        return self._read | {self._files[path] for path in self._opened - self._written if not self._is_empty(path)}
 
     def _is_empty(self, path: str) -> bool:
         """inotify reports an open at once, but its truncation only when all blocks are freed."""
@@ -107,26 +122,33 @@ class Reads:
                 path = os.path.join(self._folders.get(watch, ""), name)
                 if path in self._files and path not in self._written:
                     self._note(path, mask, is_own=path in ignored)
+                if mask & (WRITTEN | REPLACED) and len(self._written_series) < SERIES_MAX:
+                    self._written_series.add(series_key(self._files.get(path, path)))
                 if not self._folders:  # a certain read has ended the observation
                     return
 
     def _note(self, path: str, mask: int, is_own: bool) -> None:
-        """Count one event of a watched file. The first certain read by another program ends the observation.
+        """Count one event of a watched file.
 
         An open counts as a read, as it may be for a mapping, unless the file is then written in place.
         """
+        checkpoint = self._files[path]
         if mask & WRITTEN:
             self._written.add(path)
         elif mask & REPLACED:
-            self._was_read |= path in self._opened  # the command still has the previous file mapped
+            if path in self._opened:  # the command still has the previous file mapped
+                self._read.add(checkpoint)
             self._written.add(path)
         elif is_own:
             return
         elif mask & inotify.IN_OPEN:
+            if series_key(checkpoint) in self._written_series and checkpoint not in self.checkpoints:
+                self.late.add(checkpoint)
             self._opened.add(path)
         elif mask & READ:
-            self._was_read = True
-            self.close()
+            self._read.add(checkpoint)
+            if checkpoint == self._first:
+                self.close()
 
     def close(self) -> None:
         self._folders = {}

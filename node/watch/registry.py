@@ -46,6 +46,7 @@ class Registration:
     command: str = ""  # of that attempt; see `protocol.streams.summary.command_of`
     checkpoint_globs: list[str] = field(default_factory=list)  # of that attempt's `--checkpoints`
     awaits_read: bool = False  # that command has neither read the restored checkpoint nor saved
+    descent: dict[str, Any] = field(default_factory=dict)  # of its saves; see `protocol.streams.resuming.Descent`
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
 

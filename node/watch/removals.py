@@ -72,7 +72,8 @@ class Removals:
         checkpoints = self._listing.index.checkpoints
         times_on_disk = {saved_ns for path, saved_ns in checkpoints.items() if path not in deleted}
         renamed = {path for path in deleted if checkpoints[path] in times_on_disk}
-        newest = newest_of({path: saved_ns for path, saved_ns in checkpoints.items() if path not in renamed})
+        candidates = {path: saved_ns for path, saved_ns in checkpoints.items() if path not in renamed}
+        newest = newest_of(candidates, self._listing.index.depths)
         if newest is None or newest not in deleted:
             return None
         earlier = self.missing

@@ -261,6 +261,7 @@ class Watches:
         registration.command = terms.command if terms else ""
         registration.checkpoint_globs = list(terms.checkpoint_globs) if terms else []
         registration.awaits_read = False
+        registration.descent = {}
         if terms is not None or registration.generation < order.highest_generation(view, registration.name):
             registration.generation = order.next_generation(view, registration.name, terms.term if terms else 0)
         return registration

@@ -38,12 +38,12 @@ from node.watch.update import Update
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.steps import newest_of
 from storage.archive.tree import clamp_time_ns
+from storage.snapshots.index import CHECKPOINTS_MAX
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
 
 UPDATE_SECONDS = 10.0  # then the files read so far become a snapshot, so that a large first scan protects them early
 SCAN_FACTOR = 10  # an update may read for this many times as long as it scanned, so that it does not mostly scan
-CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
 REWRITE_BYTES = 64 << 20  # of packs per update, which takes under a second
 URGENT_REWRITE_BYTES = 1 << 20  # while somebody waits for the snapshot; about 10 ms
 

@@ -1,7 +1,8 @@
-"""The terms that `spore run` states before an attempt watches the run's directory."""
+"""The terms that `spore run` states before an attempt watches the run's directory, and starts its command."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from protocol.values import Hlc
@@ -13,3 +14,12 @@ class AttemptTerms:
     command: str  # see `protocol.streams.summary.command_of`
     term: Hlc  # of its lease, or 0 if the node had not caught up with the cluster
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The checkpoint that `spore run` has chosen for its command."""
+
+    files: Sequence[str] = ()  # the state files of that checkpoint, and then of those that were saved with it
+    checkpoint: str | None = None  # spore 0.4.0 names only the files
+    uses_depths: bool = False  # the hosts of a job agree by steps instead

@@ -19,7 +19,6 @@ from node.watch.snapshotter import Snapshotter
 from node.watch.threads import in_thread
 from node.watch.update import Update
 from protocol.holds import Cause
-from protocol.steps import newest_of
 from protocol.streams.regressions import cause_between
 from protocol.streams.summary import Summary, owners_text, shortened
 from protocol.streams.trash import OBEYS_MARK
@@ -44,7 +43,7 @@ class Updater:
     def scan(self, is_full: bool, settings: Settings, only_for_checkpoints: bool) -> Update:
         """Update the listing from all directories, or from those with events or pending files. Runs in a thread.
 
-        The progress and the probe enclose the update, so that they do not take the agent's reads for the command's.
+        The probe encloses the update, so that it does not take the agent's reads for the command's.
         """
         snapshotter = self.snapshotter
         root = snapshotter.root
@@ -56,20 +55,10 @@ class Updater:
         identity_before = root.identity
         had_files = root.had_files or snapshotter.listing.files > 0
         run_update = partial(snapshotter.update, hints, settings, only_for_checkpoints)
-        run_probed = partial(self.probe.during, snapshotter.listing, run_update)
-        update = self.progress.during(run_probed)
+        update = self.probe.during(snapshotter.listing, run_update)
         is_replaced = had_files and identity_before not in ((), root.identity)
         self.progress.after_update(update, is_replaced)
         return update
-
-    def expect_read(self) -> None:
-        """Begin to watch whether the command reads the newest checkpoint, if there is one. Runs in a thread."""
-        newest = self._newest_checkpoint()
-        if newest is not None:
-            self.progress.expect_read(self.registration.path, newest)
-
-    def _newest_checkpoint(self) -> str | None:
-        return newest_of(self.snapshotter.listing.index.checkpoints)
 
     def find_lost_parts(self) -> None:
         """Ask the stream which parts of the newest snapshot the cluster has lost, and have them stored again."""
@@ -125,7 +114,7 @@ class Updater:
         index = listing.seal(parts.page)  # stores the changed rows as pages, if the index has no space for them
         parts.confirm()
         summary = replace(
-            self.progress.summary(before, self._newest_checkpoint(), cause),
+            self.progress.summary(before, cause),
             watch=registration.id,
             generation=registration.generation,
             command=registration.command,

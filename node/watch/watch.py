@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
+from dataclasses import asdict, replace
 from functools import partial
 
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
@@ -28,13 +29,14 @@ from node.watch.parts import Parts
 from node.watch.paths import with_parents
 from node.watch.progress import Progress
 from node.watch.pruner import Pruner
-from node.watch.read_probe import ReadProbe
+from node.watch.read_probe import ReadProbe, Verdict
 from node.watch.registry import Registration
 from node.watch.schedule import Schedule
 from node.watch.settings import Settings
 from node.watch.shares.registry import Shares
 from node.watch.snapshotter import Snapshotter
 from node.watch.stored_listing import load_listing
+from node.watch.terms import Choice
 from node.watch.threads import in_thread
 from node.watch.unclosed import search_data_directory
 from node.watch.update import Update
@@ -43,6 +45,7 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import Routing
 from protocol.streams.order import snapshots_of
+from protocol.streams.resuming import Descent, Saved
 from protocol.streams.summary import Summary, snapshot_id, stream_of
 from protocol.streams.writer import MissingPartsError
 from protocol.values import Record
@@ -98,7 +101,9 @@ class Watch:
         self._inbox = Inbox()
         self._schedule = Schedule()
         self._ended = asyncio.Event()
-        self._probe = ReadProbe(registration.path)
+        self._probe = ReadProbe(registration.path, Descent(**registration.descent))
+        self._checkpoints: dict[str, Saved] = {}  # after the last update
+        self._expects_command = False
         self._next_save = NextSave()
 
     def next_save_bytes(self) -> int:
@@ -141,38 +146,42 @@ class Watch:
                     await asyncio.sleep(min(0.2, max(0.01, self._schedule.retry_at - now)))
         return {"": FAILED} if self.trouble is FAILED else lacking
 
-    async def expect_command(self, seconds: float) -> None:
-        """Scan, and then watch whether the command that is about to start reads the newest checkpoint.
+    async def checkpoints(self, seconds: float) -> dict[str, Saved]:
+        """Scan for up to `seconds`, and return the listed checkpoints with their depths."""
+        await self._serve(Request(has_writer_ended=True), seconds)
+        return self._checkpoints
+
+    async def expect_command(self, choice: Choice, seconds: float) -> None:
+        """Scan, and then observe which checkpoint the command that is about to start reads.
 
         If the scan takes longer than `seconds`, the command starts anyway, and its reads count as unobserved. A command
-        that saves without that read has started over, and the earlier snapshots must then be protected from pruning.
+        that saves without such a read has started over, and the earlier snapshots must then be protected from pruning.
         """
         head = self.writer.head
-        if head is None or not Summary.of(head).checkpoint or self._ended.is_set():
+        has_history = head is not None and bool(Summary.of(head).checkpoint)
+        if not choice.files and (self._expects_command or not has_history):
             return
-        request = Request(has_writer_ended=True, starts_command=True)
-        self._inbox.submit(request)
-        try:
-            await asyncio.wait_for(request.done.wait(), seconds)
-        except TimeoutError:
-            request.starts_command = False
-            self._inbox.missed_command_start = True
+        self._expects_command = True
+        request = Request(has_writer_ended=True, choice=choice)
+        await self._serve(request, seconds)
+        if request.choice is not None:
+            request.choice = None
+            self._inbox.missed_command_start = has_history
 
-    async def observe_reads(self, files: list[str], seconds: float) -> None:
-        """Scan, and then observe the reads of some files. That is impossible while the agent still has to read them.
-
-        `spore run` later asks `read_state` whether its command has read one, and so has resumed from its checkpoint.
-        """
-        request = Request(has_writer_ended=True)
+    async def _serve(self, request: Request, seconds: float) -> None:
+        """Wait up to `seconds` for an update that serves a request."""
+        if self._ended.is_set():
+            return
         self._inbox.submit(request)
         with suppress(TimeoutError):
             await asyncio.wait_for(request.done.wait(), seconds)
-            is_any_pending = any(_is_within_any(path, self.pending) for path in files)
-            await in_thread(partial(self._probe.expect, [] if is_any_pending else files))
 
-    async def read_state(self) -> str:
-        """Return whether the command has read one of the files of `observe_reads`, as a state of `node.ipc.runs`."""
-        return await in_thread(self._probe.state)
+    async def judge_command(self, saves: Sequence[str]) -> Verdict:
+        """Return whether the command has resumed, given the saves that `spore run` has noticed."""
+        verdict = await in_thread(partial(self._probe.judge, saves))
+        with suppress(SporeError):
+            await self._remember_command(self.registration.awaits_read and not verdict.is_newest)
+        return verdict
 
     async def stop(self, seconds: float) -> None:
         """End the watch, waiting up to `seconds` for a running update, and prune once more. The stream stays.
@@ -198,7 +207,7 @@ class Watch:
         notifications = await in_thread(partial(Notifications, self.registration.path))
         try:
             updater = await self._load(notifications)
-            with closing(updater.progress), closing(self._probe):
+            with closing(self._probe):
                 await self._loop(updater)
         except Exception:
             self.trouble = FAILED
@@ -234,7 +243,8 @@ class Watch:
             snapshotter.store_share = WatchedShares(context, self._shares, registration, access).store_if_share
         events = EventHints(notifications, snapshotter.rechecks, snapshotter.capture.files.own_links)
         snapshotter.rechecks.read_events = events.read_all
-        progress = Progress(listing, self._highest_numbers, registration.awaits_read)
+        progress = Progress(listing, self._highest_numbers, registration, self._probe)
+        self._checkpoints = progress.checkpoints
         return Updater(registration, access, snapshotter, events, progress, self._probe, self.writer, self.pruner)
 
     def _agent_folders(self) -> set[str]:
@@ -308,7 +318,7 @@ class Watch:
         self._next_save.min_free_bytes = routing.min_free_bytes
         try:
             update = await self._scan_and_commit(updater, settings, is_full, began)
-            await self._track_command(updater, requests)
+            await self._track_command(updater.progress, update, requests)
         except MissingPartsError as error:
             updater.mark_lost(error.digests)  # the next update stores their content again
             update = Update(trouble=Reason(Code.QUEUED, str(error)), retry_seconds=0.1)
@@ -370,7 +380,7 @@ class Watch:
             return
         if self._inbox.missed_command_start:
             self._inbox.missed_command_start = False
-            updater.progress.expect_unobserved()  # the command may have read its checkpoint before that was watched
+            updater.progress.awaits_read = True  # the command may have read its checkpoint before that was watched
         regression = await updater.commit(update)
         self._schedule.note_commit(time.monotonic())
         self.written_at = time.time()
@@ -395,15 +405,26 @@ class Watch:
             registration.identity = identity
             await self._save_registry()
 
-    async def _track_command(self, updater: Updater, requests: Sequence[Request]) -> None:
-        """Watch the reads of a command that is about to start, and persist whether its first read is still awaited.
+    async def _track_command(self, progress: Progress, update: Update, requests: Sequence[Request]) -> None:
+        """Begin to observe the reads of a command that is about to start, and persist what is known of them."""
+        self._checkpoints = progress.checkpoints
+        for request in requests:
+            choice = request.choice
+            if choice is None or update.trouble:
+                continue
+            if update.partial:  # an old checkpoint that is listed later would pass for the command's save
+                choice = replace(choice, uses_depths=False)
+            await in_thread(partial(progress.expect_read, choice, update.pending))
+            request.choice = None
+        await self._remember_command(progress.awaits_read)
 
-        A restarted agent then knows that it may have missed that read.
-        """
-        if any(request.starts_command for request in requests):
-            await in_thread(updater.expect_read)
-        if self.registration.awaits_read != updater.progress.awaits_read:
-            self.registration.awaits_read = updater.progress.awaits_read
+    async def _remember_command(self, awaits_read: bool) -> None:
+        """Persist what the command has loaded. A restarted agent then knows that, or that it may have missed a read."""
+        registration = self.registration
+        descent = asdict(self._probe.descent) if self._probe.descent.series else {}
+        if (registration.awaits_read, registration.descent) != (awaits_read, descent):
+            registration.awaits_read = awaits_read
+            registration.descent = descent
             await self._save_registry()
 
     def _publish(self, update: Update) -> None:

@@ -73,7 +73,7 @@ class Protected:
     hold: Hold
     recorded: bool
     durable: bool
-    is_extended: bool = False  # `hold` ends later than its record says
+    is_extended: bool = False  # `hold` ends later than its record says, or has another cause
 
 
 @dataclass(frozen=True, slots=True)

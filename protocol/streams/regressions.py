@@ -18,7 +18,7 @@ LOST_FILES_MIN = 2  # one file may be a lock or a marker
 SCRATCH_FILES_MAX = 20  # a run's command may delete this many beside its checkpoints, as after each evaluation
 ONE_SAVE_NS = 600 * 10**9  # the files of one save are written within this time
 
-_RESUMABLE = re.compile(r"last|latest|best|resume|^(?:checkpoint|ckpt)(?:\.|$)")
+RESUMABLE = re.compile(r"last|latest|best|resume|^(?:checkpoint|ckpt)(?:\.|$)")
 _INPUT = re.compile(r"(?<![a-z])(?:base(?![a-z])|pretrain|teacher|init|vocab|data|cache)")
 
 
@@ -57,7 +57,8 @@ def lost_bytes(before: Summary, after: Summary) -> bool:
 def cause_between(before: Summary, after: Summary) -> Cause | None:
     """Return the regression from one snapshot to the next, if there is one."""
     if step_fell(before, after):
-        return Cause.STEP_FELL
+        has_trained_on = bool(after.command) and after.trained > before.trained > 0
+        return Cause.RENUMBERED if has_trained_on else Cause.STEP_FELL
     if lost_checkpoints(before, after) or lost_files(before, after) or lost_bytes(before, after):
         return Cause.SHRANK
     return None
@@ -94,22 +95,17 @@ def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
         name = path.rpartition("/")[2].lower()
         if step_of(path) is not None:
             return step_of(path) == step_of(newest)
-        if path == newest or _RESUMABLE.search(name):
+        if path == newest or RESUMABLE.search(name):
             return True
         return checkpoints[path] >= checkpoints[newest] - ONE_SAVE_NS and not (is_input(path) or is_setting(path))
 
     return list(filter(is_included, checkpoints))
 
 
-def saved_only_settings(earlier: Mapping[str, int], now: Mapping[str, int]) -> bool:
-    """Whether all new checkpoints are settings, which a trainer may write before it reads its checkpoint."""
-    saved = [path for path in now if earlier.get(path) != now[path]]
-    return bool(saved) and all(map(is_setting, saved))
-
-
 def trained_after(before: Summary, after: Summary, cause: Cause | None) -> int:
     """Return a snapshot's `trained`. `cause` is the regression that its writer has seen."""
-    has_restarted = cause in (Cause.NOT_RESUMED, Cause.STEP_FELL) or step_fell(before, after)
+    has_fallen = step_fell(before, after) and cause is not Cause.RENUMBERED
+    has_restarted = has_fallen or cause in (Cause.NOT_RESUMED, Cause.UNCONFIRMED, Cause.STEP_FELL)
     earlier = 0 if has_restarted or not before.checkpoint else before.trained or before.save
     return max(1, earlier + (after.save != before.save)) if after.checkpoint else 0
 

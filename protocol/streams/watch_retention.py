@@ -24,6 +24,7 @@ from protocol.values import Record
 KEEP_LAST = 3
 KEEP_LAST_MAX = 1_000  # each kept snapshot is a row on every node, and pruning reads them all
 HOURS = 6  # hourly snapshots by default; they share their checkpoints with the last saves
+_ABOUT_FILES = (Cause.SHRANK, Cause.MOUNT_CHANGED)  # the other causes are about a save
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,17 +126,32 @@ class WatchPolicy:
         decided: set[Position] = {hold.position for hold in self._holds if _is_regression(hold)}
         for history, cause, since_ms, is_time_exact in self._regressions(suspects):
             equal = next((at for at, each in enumerate(protected) if _same_step(each, history[0])), None)
-            if cause is Cause.STEP_FELL and equal is not None:
+            if cause in (Cause.STEP_FELL, Cause.NEWEST_DELETED) and equal is not None:
                 # The trainer has deleted the checkpoint that it ignored earlier, and the seven days begin again.
                 if is_time_exact:
                     protected[equal] = self._extended(protected[equal], since_ms)
                 continue
             for index in self._with_durable_ancestor(history):
+                protected = [self._with_cause(each, index, cause) for each in protected]
                 hold = holding.protection(index, cause, max(since_ms, stamp_ms(index.hlc)))
                 if hold.position not in decided and hold.is_active(self._now_ms):
                     decided.add(hold.position)
                     protected.append(self._with_hold(index, hold, recorded=False))
         return protected
+
+    def _with_cause(self, protected: Protected, index: Record, cause: Cause) -> Protected:
+        """Give the precaution from an attempt's start the cause of a regression that has followed the same save.
+
+        A save has one protection, so that regression would otherwise not be announced. A guest changes only its own.
+        """
+        hold = protected.hold
+        ctx = self._view.ctx
+        is_replaced = hold.cause == Cause.NAME_TAKEN and cause is not Cause.NAME_TAKEN
+        may_change = ctx.scope is None or hold.author == ctx.node
+        is_same_save = protected.point.content == content_of(index) and cause not in _ABOUT_FILES
+        if not (is_replaced and may_change and (is_same_save or protected.point.index == index)):
+            return protected
+        return replace(protected, hold=replace(hold, cause=cause.value), is_extended=True)
 
     def _extended(self, protected: Protected, since_ms: int) -> Protected:
         """Members extend the protections of a guest, and by their own clocks, which may be behind the guest's."""
@@ -160,7 +176,7 @@ class WatchPolicy:
     def _with_hold(self, index: Record, hold: Hold, recorded: bool) -> Protected:
         """Two snapshots with the same checkpoint differ in the files that were deleted after each."""
         point = point_of(index)
-        if hold.cause in (Cause.SHRANK, Cause.MOUNT_CHANGED):
+        if hold.cause in _ABOUT_FILES:
             point = replace(point, content=(point.content, Summary.of(index).change))
         return Protected(point, hold, recorded, self._is_durable(index))
 

@@ -11,6 +11,7 @@ from protocol.values import DIGEST_BYTES, Digest
 from storage.snapshots.entries import NUMBER_MAX, InvalidSnapshotError, is_number
 
 FORMAT = 1
+CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
 
 
 class Part(NamedTuple):
@@ -32,6 +33,7 @@ class Index:
     incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
     open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
     continuous: set[str] = field(default_factory=set)  # files of a run whose changed pages are stored
+    depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.streams.resuming`
 
     def encode(self) -> bytes:
         fields = {
@@ -49,6 +51,8 @@ class Index:
             fields["open"] = sorted(self.open_files)
         if self.continuous:
             fields["continuous"] = sorted(self.continuous)
+        if self.depths:
+            fields["depths"] = self.depths
         return json.dumps(fields, separators=(",", ":")).encode()
 
 
@@ -71,6 +75,7 @@ def parse_index(content: bytes) -> Index:
             set(fields["incomplete"]),
             set(fields.get("open", ())),
             set(fields.get("continuous", ())),
+            depths=dict(fields.get("depths", {}).items()),
         )
         if _is_valid(index):
             return index
@@ -89,4 +94,5 @@ def _is_valid(index: Index) -> bool:
         and len(set(pages)) == len(pages)
         and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
         and all(type(path) is str for path in (*index.incomplete, *index.open_files, *index.continuous))
+        and all(map(is_number, index.depths.values()))
     )

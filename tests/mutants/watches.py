@@ -115,7 +115,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "resumes from the checkpoint that was copied last",
         "protocol/steps.py",
-        "if not is_behind(path, heads.get(series, path)):",
+        "if not is_behind(path, head) or depths.get(path, 0) > depths.get(head, 0):",
         "if True:",
         "tests/protocol/test_steps.py -k step_decides",
     ),

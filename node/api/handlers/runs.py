@@ -19,7 +19,7 @@ from node.ipc.interface import JsonObject
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
 from node.streams import retiring
 from node.streams.writer import StreamError
-from node.watch.terms import AttemptTerms
+from node.watch.terms import AttemptTerms, Choice
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
 from protocol.steps import step_of
@@ -32,7 +32,7 @@ from protocol.values import Record, text_in
 from storage.snapshots.entries import path_problem
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.runs import Empty, RunDetails, RunRead, RunRow, RunSummary
+    from node.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow, RunSummary
 
 POLL_SECONDS = 0.1
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
@@ -205,7 +205,7 @@ class RunsHandler:
 
     async def run_started(self, name: str, user: int) -> Empty:
         """Note that a command starts next. Until it has read the restored checkpoint, a save is a regression."""
-        await self.agent.watches.find(name, user).expect_command(SCAN_SECONDS)
+        await self.agent.watches.find(name, user).expect_command(Choice(), SCAN_SECONDS)
         return {}
 
     async def run_report(self, run: str, token: str, command_line: str, checkpoint: str, user: int) -> Empty:
@@ -224,15 +224,30 @@ class RunsHandler:
             )
         return fit_of(self.agent, run, health.node, health.current.size_bytes, health.interval_ms, health.hosts)
 
-    async def run_expect(self, name: str, files: list[Any], user: int) -> Empty:
+    async def run_checkpoints(self, name: str, user: int) -> list[RunCheckpoint]:
+        """List the checkpoints of a watched directory with their depths, by which `spore run` ranks them."""
+        known = await self.agent.watches.find(name, user).checkpoints(SCAN_SECONDS)
+        return [{"path": path, "saved_ns": each.saved_ns, "depth": each.depth} for path, each in known.items()]
+
+    async def run_expect(
+        self, name: str, files: list[Any], user: int, checkpoint: str | None = None, depths: bool = False
+    ) -> Empty:
         """Begin to observe whether another program reads one of some files in a watched directory."""
         if len(files) > READ_FILES_MAX or any(type(path) is not str or path_problem(path) for path in files):
             raise ApiError(f"run_expect needs at most {READ_FILES_MAX} relative paths", EXIT_USAGE)
-        await self.agent.watches.find(name, user).observe_reads(files, SCAN_SECONDS)
+        await self.agent.watches.find(name, user).expect_command(Choice(files, checkpoint, depths), SCAN_SECONDS)
         return {}
 
-    async def run_read(self, name: str, user: int) -> RunRead:
-        return {"state": await self.agent.watches.find(name, user).read_state()}
+    async def run_read(self, name: str, user: int, saved: str | None = None) -> RunRead:
+        """Say whether the command has resumed. `saved` is its first save, which the agent may not have listed yet."""
+        watch = self.agent.watches.find(name, user)
+        verdict = await watch.judge_command([] if saved is None else [saved])
+        return {
+            "state": verdict.state,
+            "checkpoint": verdict.checkpoint,
+            "started_over_with": verdict.started_over_with,
+            "continued_series": watch.registration.descent.get("series", []),
+        }
 
     async def run_hold(self, run: str, token: str, stopping: bool, deadline: float) -> RunNews:
         """Renew a lease. Responds early if the run is claimed or taken, or the notice's deadline is not `deadline`.

@@ -210,3 +210,12 @@ class RunRead(TypedDict):
     # `read`, `unread` or `unobserved`; `scanning` means to ask again, and `doubtful` that a long scan may have hidden
     # the read.
     state: str
+    checkpoint: str | None  # the one that the command has loaded
+    started_over_with: str | None  # the save that it made without having loaded one
+    continued_series: list[str]  # its saves in these get a greater depth; `/` stands for all
+
+
+class RunCheckpoint(TypedDict):
+    path: str
+    saved_ns: int
+    depth: int  # greater than that of the checkpoint that its writer had loaded

@@ -18,12 +18,13 @@ from typing import NamedTuple
 
 from node.ingest.checkpoints.frameworks import Framework, is_temp_file, whole
 from node.ingest.checkpoints.inspection import has_writer
-from node.ingest.checkpoints.names import is_log, may_be_save
+from node.ingest.checkpoints.names import may_be_save
 from node.run.checkpoint.contents import Contents, contents_of
 from node.watch.attempts import files_in
 from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, framework_at, inspect, is_cut_off, mark_of, save_at
 from node.watch.exclusions import Scope, included_entries
+from node.watch.read_probe import state_among
 from node.watch.unclosed import UnclosedFiles
 from protocol.errors import SporeError
 from protocol.steps import is_setting, step_of
@@ -71,6 +72,10 @@ class Scan:
     unfinished: list[Checkpoint] = field(default_factory=list)  # directories, or this host's shares of them
     links: list[Path] = field(default_factory=list)
     has_files: bool = False
+
+    def save_times(self, root: Path) -> dict[str, int]:
+        """Return when each whole checkpoint in one of the run's directories was saved."""
+        return {each.path: each.saved_ns for each in self.checkpoints if each.root == root}
 
     def add_links(self, links: Sequence[Path]) -> None:
         """Remember a bounded number of symlinks. Links to data must not crowd out one named like checkpoints."""
@@ -327,23 +332,10 @@ class Inventory:
 
 
 def state_files(checkpoint: Checkpoint) -> list[str]:
-    """Return the files that only a command that resumes would read, relative to the root and topmost first.
-
-    The agent can observe only a limited number of files, so the order decides which ones it observes. It keeps the
-    top-level files of a checkpoint with many nested shards. If the checkpoint has only logs and settings, all its files
-    count. Raises OSError.
-    """
-    paths = [os.path.relpath(path, checkpoint.root) for path in files_in(str(checkpoint.absolute))]
-    state = [path for path in paths if not _is_log_or_setting(path)]
-    return sorted(state or paths, key=lambda path: (path.count("/"), len(path), path))
+    """Return the files that only a command that resumes would read, relative to the root. Raises OSError."""
+    return state_among([os.path.relpath(path, checkpoint.root) for path in files_in(str(checkpoint.absolute))])
 
 
 def _state_time_ns(checkpoint: Checkpoint) -> int:
     """Return when a checkpoint's training state was last written. A later log or setting does not make a new save."""
     return max((os.lstat(checkpoint.root / path).st_mtime_ns for path in state_files(checkpoint)), default=0)
-
-
-def _is_log_or_setting(path: str) -> bool:
-    """Whether a command may read a checkpoint's file without resuming from it, as it may a configuration."""
-    name = path.rpartition("/")[2]
-    return is_log(path) or name.endswith((".json", ".yaml", ".yml", ".md")) or is_setting(name)

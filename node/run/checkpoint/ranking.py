@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from heapq import nlargest
+from pathlib import Path
 
 from node.run.checkpoint.contents import Contents
 from node.run.checkpoint.inventory import Checkpoint
-from protocol.steps import is_called_latest, newest_of, series_key
+from protocol.steps import newest_of, series_key
 from protocol.streams.regressions import is_input, saved_with
+from protocol.streams.resuming import Descent, Saved, with_depths
+from storage.snapshots.index import CHECKPOINTS_MAX
 
 RANKED_MAX = 16  # each place takes a pass over the candidates; the rest follow by save time
 CANDIDATES_MAX = 1_000  # for the places after the first; a directory may have a million files in a checkpoint's format
@@ -25,20 +28,33 @@ def is_named_best(path: str) -> bool:
     return _BEST.search(name) is not None
 
 
-def ranked(checkpoints: Sequence[Checkpoint], hosts: int = 1) -> list[Checkpoint]:
+def ranked(
+    checkpoints: Sequence[Checkpoint], hosts: int = 1, depths: Mapping[Path, Mapping[str, int]] | None = None
+) -> list[Checkpoint]:
     """Order checkpoints from the most to the least suitable for resuming. Those of an earlier `--dir` come first.
 
     The command usually resumes from the first one, and gets the whole order in its list of checkpoints.
+    `depths` has those of each directory's checkpoints.
     """
     order = []
     roots = dict.fromkeys(each.root for each in checkpoints)
     for root in roots:
         in_root = [each for each in checkpoints if each.root == root]
-        order += _prefer_optimizer_state(_newest_first(in_root), hosts)
+        newest_first = _newest_first(in_root, depths.get(root, {}) if depths else {})
+        order += _prefer_optimizer_state(newest_first, hosts)
     return order
 
 
-def _newest_first(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+def depths_of(saved_ns: Mapping[str, int], known: Mapping[str, Saved]) -> dict[str, Saved]:
+    """Give the checkpoints in a restored directory the depths that the agent knows. It forgets the oldest ones."""
+    forgotten = {}
+    if len(known) >= CHECKPOINTS_MAX:
+        oldest_ns = min(each.saved_ns for each in known.values())
+        forgotten = {path: Saved(time_ns, 0) for path, time_ns in saved_ns.items() if time_ns <= oldest_ns}
+    return with_depths(saved_ns, {**forgotten, **known}, Descent())
+
+
+def _newest_first(checkpoints: Sequence[Checkpoint], depths: Mapping[str, int]) -> list[Checkpoint]:
     """Order one directory's checkpoints by `newest_of`. That rule is slow, so later places go by save time alone.
 
     The first place decides what the command resumes from, and the save time alone could pick a `best` checkpoint that
@@ -48,7 +64,7 @@ def _newest_first(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
     candidates = {path: each.saved_ns for path, each in unranked.items()}
     order: list[Checkpoint] = []
     while len(order) < RANKED_MAX:
-        newest = newest_of(candidates)
+        newest = newest_of(candidates, depths)
         if newest is None:
             break
         order.append(unranked.pop(newest))
@@ -109,19 +125,6 @@ def checkpoint_to_resume(
     if by_step and numbered:
         return numbered[0]
     return order[0] if order else None
-
-
-def is_same_training(save: Checkpoint, restored: Checkpoint) -> bool:
-    """Whether a new save belongs to the training that wrote `restored`. Only such a save can show a restart from zero.
-
-    Before it resumes, a command may write a cache or its initial model, or export a model that it has finished before.
-    """
-    if save.root != restored.root:
-        return False
-    if series_key(save.path) == series_key(restored.path):
-        return True
-    is_export = restored.step is not None and save.step is None and not is_called_latest(save.path)
-    return not (is_export or is_input(save.path) or is_input(restored.path))
 
 
 def equivalents(checkpoint: Checkpoint, others: Sequence[Checkpoint]) -> list[Checkpoint]:

@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -13,10 +14,15 @@ from node.ingest.checkpoints.names import may_be_save
 from node.run.checkpoint.inventory import NAMES_CHECKPOINTS, Scan
 from node.run.events import Events
 from protocol.steps import step_of
+from protocol.streams.regressions import is_input
 from storage.portable.walk import ignore_error, walk
 
-EMPTY_SECONDS = 60.0  # a trainer has written its settings or a log by then
+EMPTY_SECONDS = 60.0  # between searches for saves elsewhere, while the run's directories are empty
+SLOW_START_NS = 1_800 * 10**9  # for downloads and compilation; after that, empty directories are worth a remark
+ELSEWHERE_NAMES_MAX = 2_000  # that one such search examines, nearest to the working directory first
 NAMES_MAX = 200  # that are examined behind one symlink, which may lead to a large data set
+
+_TRAINING_STATE = re.compile(r"(?:checkpoint|ckpt|step|epoch|iter)[-_=]?[0-9]|\b(?:checkpoint|ckpt|last|latest)\.")
 
 
 class Coverage:
@@ -30,7 +36,9 @@ class Coverage:
         self._events = events
         self._is_first_host = is_first_host
         self._started_ns = time.time_ns()
-        self._warn_if_empty_at: float | None = time.monotonic() + EMPTY_SECONDS
+        self._search_at = time.monotonic() + EMPTY_SECONDS
+        self._may_warn_if_empty = is_first_host
+        self._has_noted_slow_start = False
         self._has_files = False  # in the last scan
         self.has_had_files = False  # at any time in this attempt
         self._unprotected: dict[Path, Path] = {}  # outside directories with checkpoints, each with a link to it
@@ -56,8 +64,8 @@ class Coverage:
         names = " and ".join(map(str, self._folders))
         return f"{names} has" if len(self._folders) == 1 else f"{names} have"
 
-    def check(self, scan: Scan, is_last: bool = False) -> None:
-        """Warn of saves behind a symlink. Also warn once if the directories stay empty for a minute, or to the end.
+    def check(self, scan: Scan) -> None:
+        """Warn of saves behind a symlink. While the directories are empty, also look for saves elsewhere.
 
         In both cases the command probably saves where spore stores nothing, and a preemption would lose all its
         progress.
@@ -67,12 +75,33 @@ class Coverage:
         self._has_files = scan.has_files
         self.has_had_files |= scan.has_files
         # `_unprotected` has the saves behind symlinks. Their warning already explains why the directories are empty.
-        if scan.has_files or self._unprotected or not self._is_first_host:
-            self._warn_if_empty_at = None
-        elif self._warn_if_empty_at is not None and (is_last or time.monotonic() >= self._warn_if_empty_at):
-            self._warn_if_empty_at = None
+        if self._unprotected:
+            self._may_warn_if_empty = False
+        if time.monotonic() >= self._search_at:
+            self._search_at = time.monotonic() + EMPTY_SECONDS
+            self.check_empty(has_ended_by_itself=False)
+
+    def check_empty(self, has_ended_by_itself: bool) -> None:
+        """Warn once of empty directories if the command has ended or saved elsewhere. A slow start is no mistake."""
+        if self.has_had_files or not self._may_warn_if_empty:
+            return
+        if has_ended_by_itself or self._has_saved_elsewhere():
+            self._may_warn_if_empty = False
             self._say(f"warning: {self._subject} no files to protect; check that --dir is where the command saves")
             self._events.write("warning", kind="empty", path=str(self._folders[0]))
+        elif time.time_ns() > self._started_ns + SLOW_START_NS and not self._has_noted_slow_start:
+            self._has_noted_slow_start = True
+            self._say(f"{self._subject} no files yet; spore stores only what the command writes there")
+
+    def _has_saved_elsewhere(self) -> bool:
+        """Whether the working directory has a new checkpoint. A downloaded model or a cache is none."""
+        for path, entry in islice(walk(Path(), ignore_error), ELSEWHERE_NAMES_MAX):
+            is_save = may_be_save(path) and _TRAINING_STATE.search(path) is not None
+            is_download = any(name.startswith(".") or is_input(name) for name in path.split("/"))
+            with suppress(OSError):
+                if is_save and not is_download and entry.stat().st_mtime_ns >= self._started_ns:
+                    return True
+        return False
 
     def _check_link(self, link: Path) -> None:
         """Warn once if a symlink leads to saves outside the run's directories. A snapshot stores only the link.

@@ -20,6 +20,7 @@ from node.run.command.verification import Verification
 from node.run.events import Events
 from node.run.options import Options
 from protocol.errors import Code
+from protocol.streams.resuming import Descent, Saved, is_same_training, with_depths
 
 SCAN_SECONDS = 0.25  # between scans, at least
 FAILURE_SECONDS = 30.0  # after a scan that failed
@@ -39,6 +40,7 @@ class Observer:
         self._earlier_marks: set[int] = set()  # of the checkpoints from before the command
         self._inventory = Inventory(options.folders, options.resume.globs)
         self._order: list[Checkpoint] = []
+        self._at_start: dict[Path, dict[str, Saved]] = {}  # the depths in each directory whose agent knows them
         self._verification: Verification | None = None
         self._has_warned_of_failure = False
         self._ended = threading.Event()
@@ -52,15 +54,21 @@ class Observer:
         """The request to stop a command that had to resume, and did not."""
         return self._verification.stop if self._verification else None
 
-    def choose(self, agreed: str | None) -> None:
+    def choose(self, agreed: str | None, ask: Callable[..., Any] | None = None) -> None:
         """Scan the restored directories, and set `restored` to the checkpoint that the command resumes from, if any.
 
         `agreed` is the save that all hosts must resume from. Raises CommandError if the command needs a step number
-        that the checkpoint's name lacks, because it would otherwise start over.
+        that the checkpoint's name lacks, because it would otherwise start over. `ask` sends an optional request to
+        the agent.
         """
         options = self._options
         scan = self._inventory.scan()
-        self._order = ranking.ranked(scan.checkpoints, options.launch.hosts)
+        if ask is not None and options.launch.hosts == 1:  # several hosts must agree, and have only the steps in common
+            for root in {each.root for each in scan.checkpoints}:
+                rows = ask("run_checkpoints", name=str(root)) or ()
+                known = {row["path"]: Saved(row["saved_ns"], row["depth"]) for row in rows}
+                self._at_start[root] = ranking.depths_of(scan.save_times(root), known)
+        self._order = self._ranked(scan)
         # Later scans must not report these unchanged checkpoints as saves of the command.
         self._earlier_marks = {each.mark for each in (*scan.checkpoints, *scan.unfinished)}
         agreed_checkpoint = None if agreed is None else Checkpoint(options.folder, agreed)
@@ -71,6 +79,16 @@ class Observer:
         if self.restored is not None and self.restored.step is None and self._needs_step:
             message = f"--resume-args has {{step}}, but the name of {self.restored.label} has no step"
             raise CommandError(f"{message}; use {{path}} or --checkpoints", EXIT_USAGE, code=Code.INVALID_REQUEST)
+
+    def _ranked(self, scan: Scan) -> list[Checkpoint]:
+        """Rank a scan's checkpoints. If the command has resumed, its saves are newer than those from before."""
+        continued = self._verification.continued_series if self._verification else []
+        depths = {}
+        for root, known in self._at_start.items():
+            descent = Descent(max(each.depth for each in known.values()) + 1, continued)
+            saves = with_depths(scan.save_times(root), known, descent)
+            depths[root] = {path: each.depth for path, each in saves.items()}
+        return ranking.ranked(scan.checkpoints, self._options.launch.hosts, depths)
 
     def _warn_of_unmatched_checkpoint(self) -> None:
         """Warn if spore recognizes a checkpoint although `--checkpoints` selects none, as the glob may be wrong."""
@@ -113,20 +131,21 @@ class Observer:
             events=self._events,
         )
         self._inventory.forbid_opening()
-        self._verification.begin(ranking.equivalents(restored, self._order))
+        self._verification.begin(ranking.equivalents(restored, self._order), uses_depths=bool(self._at_start))
 
     def start(self) -> None:
         """Write the list of checkpoints for the command, and begin to scan for its saves in a thread."""
         self._publish(self.restored)
         self._thread.start()
 
-    def finish(self) -> None:
+    def finish(self, was_stopped: bool = False) -> None:
         """End the thread, and report the command's last saves."""
         self._ended.set()
         self._thread.join()
         if self._inventory.needs_two_scans:
             self._try_scan()
         self._try_scan(is_last=True)
+        self.coverage.check_empty(has_ended_by_itself=not was_stopped)
 
     def close(self) -> None:
         """Let the thread end, and delete the temporary files that were made for the command."""
@@ -167,22 +186,22 @@ class Observer:
         began = time.monotonic()
         cpu_began = time.thread_time()
         scan = self._inventory.scan()
-        self.coverage.check(scan, is_last)
+        self.coverage.check(scan)
         known = set(self._order)
         saves = [each for each in scan.checkpoints if each not in known and each.mark not in self._earlier_marks]
         saves.sort(key=lambda each: (each.saved_ns, each.path))
-        if set(scan.checkpoints) != known and not is_last:  # after the last scan, no command reads the list
-            self._order = ranking.ranked(scan.checkpoints, self._options.launch.hosts)
-            self._publish(self._checkpoint_to_resume())
         # The cost excludes the verification, which may wait for the agent without slowing the trainer.
         blocked_seconds = min(BLOCKED_SECONDS_MAX, time.monotonic() - began)
+        self._verify(scan, saves, is_last)
+        if set(scan.checkpoints) != known and not is_last:  # after the last scan, no command reads the list
+            self._order = self._ranked(scan)
+            self._publish(self._checkpoint_to_resume())
         cpu_seconds = time.thread_time() - cpu_began
-        self._verify(scan, saves)
         for save in saves:
             self._events.write_about("saved", save, bytes=save.size, saved_at=save.saved_ns / 1e9)
         return max(IDLE_FACTOR * cpu_seconds, BLOCKED_FACTOR * blocked_seconds)
 
-    def _verify(self, scan: Scan, saves: list[Checkpoint]) -> None:
+    def _verify(self, scan: Scan, saves: list[Checkpoint], is_last: bool) -> None:
         """Check whether the command has read the restored checkpoint, or has saved the same training without that.
 
         A save without a read means that the command has started over, so the user gets a warning, or `--require-resume`
@@ -194,8 +213,9 @@ class Observer:
         if self._options.launch.hosts > 1:
             new_shares = [each for each in scan.unfinished if each.size and each.mark not in self._earlier_marks]
             self._earlier_marks.update(each.mark for each in new_shares)
-        same_training = [each for each in (*saves, *new_shares) if ranking.is_same_training(each, self.restored)]
-        self._verification.check(same_training)
+        in_root = [each for each in (*saves, *new_shares) if each.root == self.restored.root]
+        same_training = [each for each in in_root if is_same_training(each.path, self.restored.path)]
+        self._verification.check(same_training, is_last)
         if self._verification.was_read:
             # The read has been seen, so a scan that opens the checkpoint can no longer be mistaken for it.
             self._inventory.allow_opening()

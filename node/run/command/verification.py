@@ -1,6 +1,6 @@
-"""Finds out whether the command reads the restored checkpoint before it saves, and tells the user.
+"""Tells the user whether the command has resumed.
 
-The agent observes the reads, because only the agent can tell them from its own.
+The agent decides that (`node.watch.read_probe`), because only the agent can tell the command's reads from its own.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 from node.ipc import runs
@@ -18,6 +19,8 @@ from node.run.command.supervisor import StopRequest
 from node.run.events import Events
 from node.run.options import ResumeOptions
 from protocol.errors import Code
+from protocol.steps import is_behind
+from protocol.streams.resuming import ANY_SERIES
 
 STOP_SECONDS = 30.0  # for a command to exit that did not resume
 
@@ -58,6 +61,7 @@ class Verification:
         self._is_resuming = is_resuming  # if so, the command saves a model that it has resumed, maybe an earlier one
         self._verdict = _Verdict.PENDING
         self._first_save: Checkpoint | None = None
+        self.continued_series: list[str] = []  # see `protocol.streams.resuming.Descent`
         self.stop: StopRequest | None = None  # set if the command must not go on
 
     @property
@@ -65,7 +69,7 @@ class Verification:
         """Whether the agent has seen the command open the checkpoint."""
         return self._verdict is _Verdict.READ
 
-    def begin(self, equivalents: Sequence[Checkpoint]) -> None:
+    def begin(self, equivalents: Sequence[Checkpoint], uses_depths: bool) -> None:
         """Have the agent observe reads of these checkpoints' state files. This process must not open them any more.
 
         One checkpoint gets at most half of the limit, so that the files of an equivalent one are observed too.
@@ -74,46 +78,64 @@ class Verification:
             files = []
             for checkpoint in equivalents:
                 files += state_files(checkpoint)[: runs.READ_FILES_MAX // 2]
-            self._ask("run_expect", files=files[: runs.READ_FILES_MAX])
+            expect = partial(self._ask, "run_expect", files=files[: runs.READ_FILES_MAX])
+            _with_new_arguments(expect, checkpoint=self._checkpoint.path, depths=uses_depths)
 
-    def check(self, saves: Sequence[Checkpoint]) -> None:
+    def check(self, saves: Sequence[Checkpoint], is_last: bool) -> None:
         """Ask the agent whether the checkpoint was read, and report each new verdict once.
 
         `saves` are those since the last call. A save before any read means that the command has started over. Without
         this report, the user might not notice that each preemption discards all progress.
         """
-        before = self._verdict
-        if before in (_Verdict.READ, _Verdict.UNOBSERVABLE) or (before is _Verdict.SAVED_FIRST and not saves):
-            return
-        if self._first_save is None and saves and not self._is_resuming():
+        is_first_save = self._first_save is None and bool(saves)
+        if is_first_save:
             self._first_save = saves[0]
-        state = self._read_state()
-        if state == runs.READ:
-            self._verdict = _Verdict.READ
-            self._say(f"{self._name} resumed from {self._checkpoint.label}")
-            self._events.write_about("resumed", self._checkpoint)
-        elif state == runs.UNOBSERVED:
-            self._verdict = _Verdict.UNOBSERVABLE
-            if before is _Verdict.PENDING:
-                label = self._checkpoint.label
-                self._say(f"cannot observe whether the command reads {label}; check the command's output")
-                self._events.write_about("unverified", self._checkpoint)
-        elif state == runs.UNREAD and self._first_save is not None and before is _Verdict.PENDING:
+        may_read_late = self._verdict is _Verdict.SAVED_FIRST and bool(saves)
+        if self._verdict is _Verdict.PENDING or may_read_late or is_first_save:
+            self._report(self._ask_verdict(), is_last)
+        if is_first_save and ANY_SERIES in self.continued_series:
+            self._note_lower_number(saves[0])
+
+    def _note_lower_number(self, save: Checkpoint) -> None:
+        """Say so if a resumed command counts from the start. It may also have discarded what it has read."""
+        loaded = self._checkpoint
+        if is_behind(save.path, loaded.path) and save.absolute.parent == loaded.absolute.parent:
+            self._say(f"{save.label} counts as newer than {loaded.label}, which the command has loaded")
+
+    def _ask_verdict(self) -> dict[str, Any]:
+        """Return the agent's verdict. Uncertainty never becomes UNREAD, which may stop the command."""
+        saved = self._first_save.path if self._first_save else None
+        try:
+            verdict = dict(_with_new_arguments(partial(self._ask, "run_read"), saved=saved))
+        except CommandError as error:
+            return {"state": runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING}
+        except TimeoutError:
+            return {"state": runs.SCANNING}
+        if verdict["state"] == runs.DOUBTFUL and saved is not None:  # the agent's own scan may have hidden the read
+            verdict["state"] = runs.UNOBSERVED
+        if verdict["state"] == runs.UNREAD and not self._is_resuming():
+            verdict.setdefault("started_over_with", saved)  # an agent of 0.4.0 reports only the reads
+        return verdict
+
+    def _report(self, verdict: dict[str, Any], is_last: bool) -> None:
+        """Tell the user what is new in the agent's verdict."""
+        self.continued_series = verdict.get("continued_series", self.continued_series)
+        chosen = self._checkpoint
+        save = verdict.get("started_over_with")
+        if save is not None and self._verdict is _Verdict.PENDING:
             self._verdict = _Verdict.SAVED_FIRST
             if self._judges:
-                self._report_started_over(self._first_save)
-
-    def _read_state(self) -> str:
-        """Return what the agent has seen of the reads. Uncertainty never becomes UNREAD, which may stop the command."""
-        try:
-            state = str(self._ask("run_read")["state"])
-        except CommandError as error:
-            return runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING
-        except TimeoutError:
-            return runs.SCANNING
-        if state == runs.DOUBTFUL and self._first_save is not None:  # the agent's own scan may have hidden the read
-            return runs.UNOBSERVED
-        return state
+                self._report_started_over(Checkpoint(chosen.root, save))
+        has_only_loaded = is_last and verdict.get("checkpoint") is not None  # it had nothing left to train
+        if (verdict["state"] == runs.READ or has_only_loaded) and not self.was_read:
+            self._verdict = _Verdict.READ
+            loaded = Checkpoint(chosen.root, verdict.get("checkpoint", chosen.path))
+            self._say(f"{self._name} resumed from {loaded.label}")
+            self._events.write_about("resumed", loaded)
+        elif verdict["state"] == runs.UNOBSERVED and self._verdict is _Verdict.PENDING:
+            self._verdict = _Verdict.UNOBSERVABLE
+            self._say(f"cannot observe whether the command reads {chosen.label}; check the command's output")
+            self._events.write_about("unverified", chosen)
 
     def _report_started_over(self, save: Checkpoint) -> None:
         """Warn that the command saved without reading its checkpoint. With `--require-resume`, also ask it to stop.
@@ -131,3 +153,13 @@ class Verification:
         self._events.write_about("not_resumed", self._checkpoint, saved=str(save.absolute))
         if self._options.required:
             self.stop = StopRequest(time.time() + STOP_SECONDS, "--require-resume stops the run", at_once=True)
+
+
+def _with_new_arguments(ask: Callable[..., Any], **arguments: object) -> Any:
+    """Send a request with some more arguments, or without them if the agent's release rejects them."""
+    try:
+        return ask(**arguments)
+    except CommandError as error:
+        if error.code is not Code.UNSUPPORTED_REQUEST:
+            raise
+    return ask()

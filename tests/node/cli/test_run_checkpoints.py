@@ -108,16 +108,20 @@ def test_a_trainer_that_takes_a_step_gets_a_numbered_checkpoint(tmp_path: Path) 
     assert [ranking.checkpoint_to_resume(order, None, False, by_step).step for by_step in (False, True)] == [None, 9]
 
 
-def test_an_empty_directory_is_reported_once_while_the_command_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("written", "warns"), [("ckpt.pt", True), ("yolov8n.pt", False), (".cache/last.pt", False)])
+@pytest.mark.parametrize("is_first_host", [True, False])
+def test_an_empty_directory_is_reported_once_if_the_command_saves_elsewhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str, warns: bool, is_first_host: bool
 ) -> None:
     monkeypatch.setattr(coverage, "EMPTY_SECONDS", 0.0)
-    for is_first_host in (True, False):
-        said: list[str] = []
-        checker = coverage.Coverage([tmp_path], is_first_host, said.append, Events(None))
-        for _ in range(2):
-            checker.check(Inventory([tmp_path]).scan())
-        assert len(said) == is_first_host
+    monkeypatch.chdir(tmp_path)
+    said: list[str] = []
+    checker = coverage.Coverage([tmp_path / "out"], is_first_host, said.append, Events(None))
+    save(tmp_path, f"{written}:full")
+    os.utime(written, (2**32, 2**32))
+    for _ in range(2):
+        checker.check(Inventory([tmp_path / "out"]).scan())
+    assert len(said) == (is_first_host and warns)
 
 
 def test_directories_are_merged_and_named() -> None:

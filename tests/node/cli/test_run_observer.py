@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.ipc import runs
+from node.ipc.errors import CommandError
 from node.run.checkpoint import ranking
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import LINKS_MAX, Checkpoint, Inventory, Scan
@@ -21,13 +22,21 @@ from node.run.events import Events
 from node.run.options import Options, ResumeOptions
 from node.watch import read_probe
 from node.watch.update import Update
+from protocol.errors import Code
 from protocol.steps import newest_of
+from protocol.streams.resuming import is_same_training
 from storage.snapshots.listing import Listing
 from tests.support.paths import ROOT
 
 
 def observing(top: Path, state: str, said: list[str]) -> Observer:
-    """Start to observe a command that must resume from `out/step_5.pt`. The agent answers `state`."""
+    """Start to observe a command that must resume from `out/step_5.pt`. An agent of 0.4.0 answers `state`."""
+
+    def ask(request: str, **arguments: object) -> dict[str, str]:
+        if arguments.keys() - {"name", "files"}:
+            raise CommandError(f"{request} takes no such argument", code=Code.UNSUPPORTED_REQUEST)
+        return {"state": state}
+
     given = (top / "out", top / "more")
     for folder in given:
         folder.mkdir()
@@ -36,7 +45,7 @@ def observing(top: Path, state: str, said: list[str]) -> Observer:
     options = Options("r", given[0], top, ["a"], None, 0, None, None, 0.0, False, False, resume=resume, given=given)
     observer = Observer(options, True, said.append, Events(None))
     observer.choose(None)
-    observer.expect_read(lambda request, **arguments: {"state": state})
+    observer.expect_read(ask)
     observer.start()
     return observer
 
@@ -65,23 +74,23 @@ def test_only_a_command_that_certainly_started_over_is_stopped(
 
 
 def test_a_command_need_not_read_a_cache_that_is_its_only_restored_file() -> None:
-    assert not ranking.is_same_training(Checkpoint(Path("/p"), "step_1.pt"), Checkpoint(Path("/p"), "cache.pt"))
+    assert not is_same_training("step_1.pt", "cache.pt")
 
 
 def test_a_read_during_a_long_scan_of_the_agent_is_not_denied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.watch.reads.HIDING_SECONDS", -1.0)
     (tmp_path / "last.pt").write_text("5")
     probe = read_probe.ReadProbe(str(tmp_path))
-    probe.expect(["last.pt"])
+    probe.expect(read_probe.Expectation("last.pt", {"last.pt": "last.pt"}))
 
     def scan_that_opens_it() -> Update:
         (tmp_path / "last.pt").read_text()
         return Update(opened={"last.pt"})
 
     probe.during(Listing(), Update)
-    assert probe.state() == runs.UNREAD
+    assert probe.judge().state == runs.UNREAD
     probe.during(Listing(), scan_that_opens_it)
-    assert probe.state() == runs.DOUBTFUL
+    assert probe.judge().state == runs.DOUBTFUL
     probe.close()
 
 
@@ -97,9 +106,9 @@ def test_an_error_in_a_scan_is_only_a_warning(tmp_path: Path, monkeypatch: pytes
 def test_many_checkpoints_are_compared_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = []
 
-    def counted(saved_ns: Mapping[str, int]) -> str | None:
+    def counted(saved_ns: Mapping[str, int], depths: Mapping[str, int]) -> str | None:
         sizes.append(len(saved_ns))
-        return newest_of(saved_ns)
+        return newest_of(saved_ns, depths)
 
     monkeypatch.setattr(ranking, "newest_of", counted)
     monkeypatch.setattr(ranking, "CANDIDATES_MAX", 20)

@@ -9,6 +9,9 @@ import pytest
 
 from node.watch import rechecks
 from node.watch.progress import Progress
+from node.watch.read_probe import ReadProbe
+from node.watch.registry import Registration
+from node.watch.terms import Choice
 from node.watch.update import Update
 from protocol.streams.summary import Summary
 from tests.support.snapshots import Watched
@@ -23,12 +26,12 @@ def test_only_the_command_s_read_counts(tmp_path: Path, monkeypatch: pytest.Monk
     watched = Watched(tmp_path)
     checkpoint = save_checkpoint(watched.top, 1)
     watched.snapshot()
-    with closing(Progress(watched.listing, Summary())) as progress:
-        progress.expect_read(str(watched.top), checkpoint.name)
+    with closing(ReadProbe(str(watched.top))) as probe:
+        Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
         for number in range(40 if reason == "repacking" else 1):
             write(watched.top / f"sample-{number}", b"text")
-            progress.during(lambda: watched.snapshot(urgent=False))
-        assert progress.awaits_read
+            probe.during(watched.listing, lambda: watched.snapshot(urgent=False))
+        assert not probe.judge().is_newest
         (checkpoint / "model.safetensors").read_bytes()
-        progress.during(Update)
-        assert not progress.awaits_read
+        probe.during(watched.listing, Update)
+        assert probe.judge().is_newest

@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from node.watch.progress import Progress
+from node.watch.read_probe import ReadProbe
+from node.watch.registry import Registration
 from node.watch.settings import Settings
+from node.watch.terms import Choice
 from node.watch.update import Update
 from protocol.streams.summary import Summary
 from tests.support.snapshots import Watched
@@ -29,7 +32,7 @@ def test_a_queued_directory_hides_a_read_only_if_the_update_has_read_files(tmp_p
         (checkpoint / "model.safetensors").read_bytes()
         return update
 
-    with closing(Progress(watched.listing, Summary())) as progress:
-        progress.expect_read(str(watched.top), checkpoint.name)
-        progress.during(rate_limited_update)
-        assert progress.awaits_read is is_partial
+    with closing(ReadProbe(str(watched.top))) as probe:
+        Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
+        probe.during(watched.listing, rate_limited_update)
+        assert probe.judge().is_newest is not is_partial

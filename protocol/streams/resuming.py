@@ -1,0 +1,105 @@
+"""Decides whether a command has resumed, and which of its saves descend from the checkpoint that it loaded.
+
+Each checkpoint has a *depth*. A command that has loaded the newest checkpoint saves at a greater depth than all before
+it. `newest_of` compares depths first, because a trainer may count from 1 at each start, and clocks may differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from protocol.steps import heads_of, is_behind, is_called_latest, is_setting, series_key, step_of
+from protocol.streams.regressions import RESUMABLE, is_input
+
+ANY_SERIES = "/"  # no series has this key
+ROUNDING_NS = 2 * 10**9  # a restore to another file system may round a time down by this much
+
+
+class Saved(NamedTuple):
+    """The save time and the depth of one checkpoint."""
+
+    saved_ns: int
+    depth: int
+
+
+@dataclass(frozen=True, slots=True)
+class Descent:
+    """A command's saves in these `series` descend from a checkpoint that it loaded, and get this `depth`."""
+
+    depth: int = 0
+    series: Sequence[str] = ()
+
+    def includes(self, path: str) -> bool:
+        return ANY_SERIES in self.series or series_key(path) in self.series
+
+
+def is_same_training(save: str, chosen: str) -> bool:
+    """Whether a new save belongs to the training that wrote `chosen`. Only such a save can show a restart from zero.
+
+    Before it resumes, a command may write a cache or its initial model, or export a model that it has finished before.
+    """
+    if is_setting(save) or is_setting(chosen):
+        return False
+    if series_key(save) == series_key(chosen):
+        return True
+    is_export = step_of(chosen) is not None and step_of(save) is None and not is_called_latest(save)
+    return not (is_export or is_input(save) or is_input(chosen))
+
+
+def is_alternative(path: str, chosen: str) -> bool:
+    """Whether a command may resume from a checkpoint instead of `chosen`. A new training reads its base model too."""
+    name = path.rpartition("/")[2]
+    if series_key(name) == series_key(chosen.rpartition("/")[2]):
+        return True
+    is_named_like_save = step_of(path) is not None or RESUMABLE.search(name.lower()) is not None
+    return is_named_like_save and not is_input(path)
+
+
+def resumes_from(loaded: str, chosen: str, save: str) -> bool:
+    """Whether a command has resumed that loaded an alternative to `chosen`, and then made its first save.
+
+    It has not if it repeats the steps of `chosen` after it loaded an earlier stage's result, or an old opponent.
+    """
+    if series_key(save) != series_key(chosen) or is_behind(chosen, save):
+        return True
+    is_beside = loaded.rpartition("/")[0] == chosen.rpartition("/")[0]
+    if series_key(loaded) == series_key(chosen):
+        return is_behind(loaded, save) or not is_beside or not is_behind(loaded, chosen)
+    return is_beside
+
+
+def descent_from(loaded: Collection[str], chosen: str, known: Mapping[str, Saved]) -> Descent:
+    """Return the descent of a command that has `loaded` some of the `known` checkpoints before its first save.
+
+    Only the newest of a series counts, because the successor of an older checkpoint may still be behind the newest.
+    """
+    depths = {path: each.depth for path, each in known.items()}
+    depth = max(depths.values(), default=0) + 1
+    if chosen in loaded:
+        return Descent(depth, [ANY_SERIES])
+    heads = heads_of({path: each.saved_ns for path, each in known.items()}, depths)
+    return Descent(depth, [series for series, path in heads.items() if path in loaded])
+
+
+def with_depths(saved_ns: Mapping[str, int], known: Mapping[str, Saved], descent: Descent) -> dict[str, Saved]:
+    """Give each checkpoint its depth. One that is `known`, also under another name, keeps the depth that it has.
+
+    A new one of unknown descent shares the greatest depth with the newest of its series, so steps and times decide.
+    """
+    by_time = {each.saved_ns: each.depth for each in known.values()}
+    depths: dict[str, int] = {}
+    for path, time_ns in saved_ns.items():
+        if path in known and 0 <= known[path].saved_ns - time_ns < ROUNDING_NS:
+            depths[path] = known[path].depth
+        elif time_ns in by_time:
+            depths[path] = by_time[time_ns]
+        elif descent.includes(path):
+            depths[path] = descent.depth
+    greatest = max(depths.values(), default=0)
+    contested = {series_key(path) for path in saved_ns if path not in depths}
+    for series, head in heads_of({path: saved_ns[path] for path in depths}, depths).items():
+        if series in contested:
+            depths[head] = greatest
+    return {path: Saved(time_ns, depths.get(path, greatest)) for path, time_ns in saved_ns.items()}
