@@ -50,6 +50,7 @@ class ReadProbe:
         self._first_save: str | None = None
         self._loaded: list[str] = []  # the checkpoints that were read before that save
         self._started_over_with: str | None = None
+        self.is_auto_resumed = False  # spore itself has passed a checkpoint to the command's training call
         self.expected: Expectation | None = None
         self.descent = descent or Descent()
 
@@ -103,13 +104,15 @@ class ReadProbe:
         for path in newest:
             if path in self._loaded:
                 return Verdict(runs.READ, path, is_newest=True)
-        for path in self._loaded:
-            if self._first_save is not None and resuming.resumes_from(path, expected.chosen, self._first_save):
-                return Verdict(runs.READ, path)
+        is_undecided = self._started_over_with is None
+        if self._first_save is not None and is_undecided:
+            for path in self._loaded:
+                if self.is_auto_resumed or resuming.resumes_from(path, expected.chosen, self._first_save):
+                    return Verdict(runs.READ, path)
         if newest:
             return Verdict(runs.READ, newest[0], started_over_with=self._started_over_with, is_late=True)
-        if self._started_over_with is None and (reads.is_blind or reads.is_doubtful):
-            return Verdict(runs.UNOBSERVED if reads.is_blind else runs.DOUBTFUL)
+        if is_undecided and (reads.is_blind or reads.is_doubtful or self.is_auto_resumed):
+            return Verdict(runs.UNOBSERVED if reads.is_blind else runs.DOUBTFUL, next(iter(self._loaded), None))
         self._started_over_with = self._first_save
         if self._first_save is None:  # that save will show what a read of an alternative meant
             return Verdict(runs.UNREAD, next(iter(self._loaded), None))

@@ -176,8 +176,9 @@ class Watch:
         with suppress(TimeoutError):
             await asyncio.wait_for(request.done.wait(), seconds)
 
-    async def judge_command(self, saves: Sequence[str]) -> Verdict:
+    async def judge_command(self, saves: Sequence[str], is_auto_resumed: bool) -> Verdict:
         """Return whether the command has resumed, given the saves that `spore run` has noticed."""
+        self._probe.is_auto_resumed |= is_auto_resumed
         verdict = await in_thread(partial(self._probe.judge, saves))
         with suppress(SporeError):
             await self._remember_command(self.registration.awaits_read and not verdict.is_newest)

@@ -67,7 +67,9 @@ def resumes_from(loaded: str, chosen: str, save: str) -> bool:
     is_beside = loaded.rpartition("/")[0] == chosen.rpartition("/")[0]
     if series_key(loaded) == series_key(chosen):
         return is_behind(loaded, save) or not is_beside or not is_behind(loaded, chosen)
-    return is_beside
+    is_above = chosen.startswith(loaded[: loaded.rfind("/") + 1])
+    repeats_loaded = is_behind(save, chosen) and (step_of(save) or 0) <= (step_of(loaded) or 0)
+    return is_above and not repeats_loaded
 
 
 def descent_from(loaded: Collection[str], chosen: str, known: Mapping[str, Saved]) -> Descent:

@@ -16,13 +16,13 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
-from node.ingest.checkpoints.frameworks import Framework, is_temp_file, whole
+from node.ingest.checkpoints.frameworks import Framework, is_temp_file
 from node.ingest.checkpoints.inspection import has_writer
 from node.ingest.checkpoints.names import may_be_save
 from node.run.checkpoint.contents import Contents, contents_of
 from node.watch.attempts import files_in
 from node.watch.checkpoint_globs import matches
-from node.watch.checkpoints import NEVER_FINISHED, framework_at, inspect, is_cut_off, mark_of, save_at
+from node.watch.checkpoints import NEVER_FINISHED, SELECTED, framework_at, inspect, is_cut_off, mark_of, save_at
 from node.watch.exclusions import Scope, included_entries
 from node.watch.read_probe import state_among
 from node.watch.unclosed import UnclosedFiles
@@ -32,7 +32,6 @@ from protocol.steps import is_setting, step_of
 LINKS_MAX = 100  # that one scan reports; a directory of links to data may have millions
 
 NAMES_CHECKPOINTS = re.compile(r"checkpoint|ckpt", re.IGNORECASE)
-_ANY_DIRECTORY = Framework("a trainer", (whole,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +46,7 @@ class Checkpoint:
     whole: bool = True
     mark: int = 0  # changes with every write, but not with a rename
     links: tuple[Path, ...] = ()  # the symlinks inside it
+    is_unconfirmed: bool = False  # only a guess from its name says that it is not whole
 
     @property
     def absolute(self) -> Path:
@@ -174,7 +174,7 @@ class Inventory:
         The files of a checkpoint are no checkpoints themselves, unless `--checkpoints` selects them instead of it.
         """
         is_selected = bool(folder) and matches(self._globs, folder)
-        framework = framework_at(str(root), folder) or (_ANY_DIRECTORY if is_selected else None)
+        framework = framework_at(str(root), folder) or (SELECTED if is_selected else None)
         if framework is None:
             return True
         found = self._inspect_directory(Checkpoint(root, folder), framework)
@@ -183,7 +183,7 @@ class Inventory:
             scan.add_links(found.links)
             if not found.whole:
                 scan.unfinished.append(found)
-                return False
+                return found.is_unconfirmed and bool(self._globs)
         if self._globs and not is_selected:
             return True
         if found is not None:
@@ -246,7 +246,7 @@ class Inventory:
             return self._describe_without_opening(path)
         if self._reuse_last_result(path, mark_of(path)):
             return self._results[path].checkpoint
-        inspection = inspect(path, framework)
+        inspection = inspect(path, framework, is_selected=matches(self._globs, candidate.path))
         files = files_in(str(path))
         found = replace(
             candidate,
@@ -255,10 +255,10 @@ class Inventory:
             contents=contents_of(path),
             whole=not inspection.lacks,
             mark=inspection.mark,
+            is_unconfirmed=inspection.is_unconfirmed,
             links=tuple(Path(file) for file, status in files.items() if stat.S_ISLNK(status.st_mode)),
         )
-        has_only_results = inspection.is_results and not matches(self._globs, candidate.path)
-        self._results[path] = _Result(inspection.mark, None if has_only_results else found)
+        self._results[path] = _Result(inspection.mark, None if inspection.is_results else found)
         return self._results[path].checkpoint
 
     def _describe_without_opening(self, path: Path) -> Checkpoint:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.run.checkpoint import auto_resume, ranking, resume_arguments
+from node.run.checkpoint import ranking, resume_arguments
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan
 from node.run.command.coverage import Coverage
@@ -126,7 +126,7 @@ class Observer:
             self._options.resume,
             judges=self._is_first_host,
             ask=partial(ask, name=str(restored.root)),
-            is_resuming=partial(auto_resume.is_resuming, self.files.folder),
+            command_files=self.files.folder,
             say=self._say,
             events=self._events,
         )

@@ -10,10 +10,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from node.ipc import runs
 from node.ipc.errors import CommandError
+from node.run.checkpoint import auto_resume
 from node.run.checkpoint.inventory import Checkpoint, state_files
 from node.run.command.supervisor import StopRequest
 from node.run.events import Events
@@ -47,7 +49,7 @@ class Verification:
         options: ResumeOptions,
         judges: bool,
         ask: Callable[..., Any],
-        is_resuming: Callable[[], bool],
+        command_files: Path | None,
         say: Callable[[str], None],
         events: Events,
     ) -> None:
@@ -58,7 +60,7 @@ class Verification:
         self._ask = ask
         self._say = say
         self._events = events
-        self._is_resuming = is_resuming  # if so, the command saves a model that it has resumed, maybe an earlier one
+        self._command_files = command_files  # where automatic resume reports its decisions
         self._verdict = _Verdict.PENDING
         self._first_save: Checkpoint | None = None
         self.continued_series: list[str] = []  # see `protocol.streams.resuming.Descent`
@@ -87,6 +89,8 @@ class Verification:
         `saves` are those since the last call. A save before any read means that the command has started over. Without
         this report, the user might not notice that each preemption discards all progress.
         """
+        if auto_resume.has_declined(self._command_files):
+            self._stop_if_required()
         is_first_save = self._first_save is None and bool(saves)
         if is_first_save:
             self._first_save = saves[0]
@@ -105,15 +109,16 @@ class Verification:
     def _ask_verdict(self) -> dict[str, Any]:
         """Return the agent's verdict. Uncertainty never becomes UNREAD, which may stop the command."""
         saved = self._first_save.path if self._first_save else None
+        is_automatic = auto_resume.is_resuming(self._command_files)
         try:
-            verdict = dict(_with_new_arguments(partial(self._ask, "run_read"), saved=saved))
+            verdict = dict(_with_new_arguments(partial(self._ask, "run_read"), saved=saved, automatic=is_automatic))
         except CommandError as error:
             return {"state": runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING}
         except TimeoutError:
             return {"state": runs.SCANNING}
         if verdict["state"] == runs.DOUBTFUL and saved is not None:  # the agent's own scan may have hidden the read
             verdict["state"] = runs.UNOBSERVED
-        if verdict["state"] == runs.UNREAD and not self._is_resuming():
+        if verdict["state"] == runs.UNREAD and not is_automatic:
             verdict.setdefault("started_over_with", saved)  # an agent of 0.4.0 reports only the reads
         return verdict
 
@@ -148,10 +153,13 @@ class Verification:
         )
         if self._options.arguments:
             self._say("check that --resume-args has the trainer's option to resume, and that --checkpoints fits it")
-        else:
+        elif not auto_resume.has_declined(self._command_files):  # that has printed its own advice
             self._say("pass the trainer's option to resume, as in --resume-args '--resume {path}'")
         self._events.write_about("not_resumed", self._checkpoint, saved=str(save.absolute))
-        if self._options.required:
+        self._stop_if_required()
+
+    def _stop_if_required(self) -> None:
+        if self._options.required and self.stop is None:
             self.stop = StopRequest(time.time() + STOP_SECONDS, "--require-resume stops the run", at_once=True)
 
 

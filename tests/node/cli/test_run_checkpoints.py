@@ -59,6 +59,8 @@ def save(folder: Path, files: str) -> None:
         ("stage1/step_9.pt:full stage2/step_1.pt:weights", [], "stage2/step_1.pt"),
         ("a/x_10.dump:full a/x_9.dump:full last.pt:full", ["*.dump"], "a/x_10.dump"),
         ("a/7/x.dump:full b/8/x.dump:full", ["a/*"], "a/7"),
+        ("checkpoint-5/pytorch_model.bin:weights checkpoint-5/optimizer.pt:optimizer", ["check*"], "checkpoint-5"),
+        ("checkpoint-5/pytorch_model.bin:full", ["*.bin"], "checkpoint-5/pytorch_model.bin"),
         ("args.pt:weights", [], None),
     ],
 )

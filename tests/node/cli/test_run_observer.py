@@ -15,6 +15,7 @@ from node.ipc import runs
 from node.ipc.errors import CommandError
 from node.run.checkpoint import ranking
 from node.run.checkpoint.environment import CommandFiles
+from node.run.checkpoint.injected.spore_auto_resume import DECLINED
 from node.run.checkpoint.inventory import LINKS_MAX, Checkpoint, Inventory, Scan
 from node.run.command.coverage import Coverage
 from node.run.command.observer import Observer
@@ -71,6 +72,15 @@ def test_only_a_command_that_certainly_started_over_is_stopped(
     observer.close()
     assert (observer.stop is not None) == is_stopped
     assert any("cannot observe" in line for line in said) == (state == runs.DOUBTFUL)
+
+
+def test_a_command_that_had_to_resume_is_stopped_if_automatic_resume_declines(tmp_path: Path) -> None:
+    observer = observing(tmp_path, runs.UNREAD, [])
+    assert observer.files.folder is not None
+    (observer.files.folder / DECLINED).touch()
+    observer.finish()
+    observer.close()
+    assert observer.stop is not None
 
 
 def test_a_command_need_not_read_a_cache_that_is_its_only_restored_file() -> None:
