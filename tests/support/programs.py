@@ -49,9 +49,12 @@ ROUTINE = (
     r"waiting (until \S+ is safe|up to \d+ s).*",
     r"\S+ (was preempted|finished), and its files are safe.*",
 )
+SAVE = r"\S*(CKPT\+|checkpoint-|\.ckpt|\.pt|\.zip|\.h5|\.chk|\.cpt)\S*"  # unlike a log or a trajectory
 # These are true only if a save was interrupted, or if a machine was destroyed before its last writes were durable.
 AFTER_INTERRUPTION = (
-    r"\S+ was not completed, and is left out",
+    rf"{SAVE} was not completed, and is left out",
+    rf"moved to \S+: {SAVE}",
+    rf"\S+ was preempted, and is safe up to its unfinished save {SAVE}; .*",
     r"the last writes of .* are on no reachable node",
 )
 
@@ -217,7 +220,7 @@ class ProgramMachine(Machine):
         """Send SIGTERM to `spore run`, which must then call the files safe."""
         self.process.terminate()
         assert self.wait() == EXIT_PREEMPTED, self.said()
-        self.heard("its files are safe")
+        self.heard("its files are safe|is safe up to its unfinished save")
 
     def false_warnings(self, *expected: str) -> list[str]:
         """Return spore's lines that are neither routine nor expected. A line may follow a progress bar."""
