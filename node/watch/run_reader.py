@@ -22,7 +22,7 @@ from node.watch.checkpoints import NEVER_FINISHED, Inspection
 from node.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.watch.paths import is_within, name_of, parent_of
 from node.watch.save_gate import Interrupted, was_written_last
-from node.watch.save_names import numbers_in, pattern_of, resembles_pointer, resembles_save
+from node.watch.save_names import is_report, numbers_in, pattern_of, resembles_pointer, resembles_save
 from node.watch.saves import Save, SaveFinder
 from node.watch.scan import Changes, FolderChanges
 from node.watch.staging import Batch
@@ -126,8 +126,11 @@ class RunReader(ChangeReader):
             failure = failure_of(partial(self._read_member, path, save.files[path], batch))
             if failure is None:
                 continue
-            is_unrelated = failure.why is CHANGING and not resembles_save(path)  # as a heartbeat is
+            may_be_heartbeat = is_report(path) or save.files[path].st_size <= POINTER_BYTES_MAX
+            is_unrelated = failure.why is CHANGING and may_be_heartbeat and not save.is_new_directory
             if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
+                if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
+                    self._keep_copies(save, save.files.keys() - {path})
                 raise failure
             self._update.defer(path, failure.why, failure.seconds)
         self._staging.add(batch)

@@ -18,7 +18,7 @@ from node.watch.checkpoints import is_usable_without_close
 from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
 from node.watch.pacing import OPEN_SECONDS
 from node.watch.paths import name_of
-from node.watch.save_names import final_path, resembles_save
+from node.watch.save_names import final_path, pattern_of, resembles_save
 from node.watch.saves import Save, SaveFinder
 from node.watch.settings import Settings
 from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
@@ -40,7 +40,7 @@ class _Wait:
     """The monotonic times at which a save first had to wait, and at which its present files were first doubted."""
 
     since: float = field(default_factory=time.monotonic)
-    doubted_files: frozenset[str] | None = None
+    doubted_files: list[str] | None = None
     doubted_since: float = 0.0
 
 
@@ -49,7 +49,7 @@ class SaveGate:
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._waits: dict[tuple[str, tuple[int, ...]], _Wait] = {}
+        self._waits: dict[str, _Wait] = {}
         self._earlier_waits = self._waits
 
     def begin_update(self) -> None:
@@ -58,10 +58,12 @@ class SaveGate:
         self._waits = {}
 
     def note_stored(self, save: Save) -> None:
-        self._waits.pop((save.folder, save.number), None)
+        for waits in (self._waits, self._earlier_waits):
+            waits.pop(save.series, None)
 
     def _wait_of(self, save: Save) -> _Wait:
-        key = (save.folder, save.number)
+        """A series shares one wait, because a program may delete each save before a wait of its own would end."""
+        key = save.series
         return self._waits.setdefault(key, self._earlier_waits.get(key) or _Wait())
 
     def may_wait_for(self, save: Save, path: str) -> bool:
@@ -77,7 +79,7 @@ class SaveGate:
         torn = [path for path in save.files if path in record.mtimes_ns]
         if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
             useless = set(filter(resembles_save, torn))
-            if useless and (save.is_new_directory or resembles_save(save.folder)):
+            if useless and save.is_new_directory:
                 useless = set(save.files)
             raise Interrupted(UNCLOSED, save.files.keys() - useless)
         for path in save.files:
@@ -108,8 +110,9 @@ class SaveGate:
         """Raise Deferred until a running command has added no file to a save for `seconds`."""
         wait = self._wait_of(save)
         now = time.monotonic()
-        if wait.doubted_files != save.files.keys():
-            wait.doubted_files = frozenset(save.files)
+        patterns = sorted(map(pattern_of, save.files))
+        if wait.doubted_files != patterns:
+            wait.doubted_files = patterns
             wait.doubted_since = now
         waited_seconds = max(now - wait.doubted_since, time.time() - save.mtime)
         is_overdue = bool(save.files) and not self.may_wait_for(save, save.last_written)

@@ -16,9 +16,12 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, reduce
+from itertools import islice
+from operator import and_
 
 from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint, mentions_data
+from node.ingest.checkpoints.namesakes import MEDIA
 from node.watch import file_sets
 from node.watch.paths import name_of, parent_of, with_parents
 from node.watch.save_names import final_path, is_report, numbers_in, pattern_of, resembles_save
@@ -32,6 +35,8 @@ PREDECESSORS_MAX = 3  # whose sizes are compared
 COMPARED_BYTES_MIN = 1024  # the size of a smaller file varies with the digits in it
 SIZE_RATIO_MIN = 0.95  # compression varies the size of a save by less
 INTERVAL_FACTOR = 4  # the files of one save are at least this much closer in time than two saves are
+COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is no log
+BEST = (-1,)  # the number of the files that have a best model, which is saved apart from the last one
 
 _RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
 _REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|checkpoint|ckpt|snapshot)?")
@@ -53,6 +58,11 @@ class Save:
         return [self.folder] if self.is_new_directory else list(self.files)
 
     @property
+    def series(self) -> str:
+        """What it has in common with the saves before and after it."""
+        return pattern_of(min(self.paths)) if self.number or self.is_new_directory else self.folder
+
+    @property
     def last_written(self) -> str:
         return max(self.files, key=lambda path: self.files[path].st_mtime_ns, default=self.folder)
 
@@ -70,6 +80,8 @@ class SaveFinder:
         self._listing = listing
         self._continuous = {*continuous, *listing.index.open_files}
         self._names_by_pattern = cache(self._group_names)
+        self._names_by_number = cache(self._group_by_number)
+        self._last_with_pattern = cache(self._find_last)
 
     # --- grouping ---
 
@@ -121,8 +133,8 @@ class SaveFinder:
             paths = [joined(folder, name) for name in singles.changed if name not in found.databases]
             if len(paths) > FILES_MAX:
                 paths = list(filter(resembles_save, paths))[:FILES_MAX]
-            for path, status in self._rewritten(path for path in paths if not is_log(path)).items():
-                key = self._key_of(path)
+            for path, status in self._rewritten(filter(_may_be_state, paths)).items():
+                key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
                 if key is not None:
                     saves.setdefault(key, Save(*key)).files[path] = status
         return saves.values()
@@ -134,6 +146,8 @@ class SaveFinder:
         is_overwritten = name in self._listing.folders.get(folder, ())
         if mentions_data(name) and not (is_overwritten or resembles_save(path)):
             return None
+        if "best" in name.lower():
+            return folder, BEST
         if step_of(name) is not None or (_number_of(name) and not is_overwritten):
             return folder, _number_of(name)
         if not (is_overwritten or resembles_save(path)):
@@ -169,8 +183,10 @@ class SaveFinder:
 
     def last_in_series(self, path: str) -> list[Entry]:
         """Return the listed entries beside a path that differ from it only in numbers, newest first."""
-        folder = parent_of(path)
-        names = self._names_by_pattern(folder).get(pattern_of(name_of(path)), [])
+        return self._last_with_pattern(parent_of(path), pattern_of(name_of(path)))
+
+    def _find_last(self, folder: str, pattern: str) -> list[Entry]:
+        names = self._names_by_pattern(folder).get(pattern, [])
         highest = heapq.nlargest(PREDECESSORS_MAX, names, key=numbers_in)
         entries = filter(None, (self._listing.get(joined(folder, name)) for name in highest))
         return sorted(entries, key=lambda entry: entry.mtime_ns, reverse=True)
@@ -182,6 +198,14 @@ class SaveFinder:
                 names[pattern_of(name)].append(name)
         return names
 
+    def _group_by_number(self, folder: str) -> dict[tuple[int, ...], list[str]]:
+        """Group the listed names of a directory. Of each series, only the last ones can be a predecessor's."""
+        names = defaultdict(list)
+        for series in self._names_by_pattern(folder).values():
+            for name in series[-FILES_MAX:]:
+                names[_number_of(name)].append(name)
+        return names
+
     def is_shorter(self, path: str, size: int) -> bool:
         """Whether a file is shorter than its predecessors, by more than their own variation explains."""
         sizes = [entry.size for entry in self.predecessors(path)]
@@ -189,52 +213,54 @@ class SaveFinder:
         if size and (smallest < COMPARED_BYTES_MIN or is_report(path)):
             return False
         is_constant = len(sizes) > 1 and smallest == max(sizes)
+        if len(sizes) > 1 and not is_constant and not resembles_save(path):  # results, whose sizes say nothing
+            return False
         return size < smallest * (1 if is_constant else SIZE_RATIO_MIN)
 
     def missing_file(self, save: Save) -> str:
-        """Return a file of the previous save that has no counterpart in this one, or ""."""
-        written = Counter(map(pattern_of, save.files))
-        for entry in self._previous_directory(save) if save.is_new_directory else self._previous_files(save):
-            written[pattern_of(entry.path)] -= 1
-            if written[pattern_of(entry.path)] < 0:
-                return entry.path
-        return ""
+        """Return the pattern of a file that all recent saves have and this one lacks, or ""."""
+        if save.is_new_directory:
+            recent = [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
+        elif save.number == BEST:
+            recent = []
+        else:
+            files = sorted((path for path in save.files if not is_report(path)), key=lambda p: save.files[p].st_mtime)
+            recent = [self._files_after(previous, save) for path in files[:1] for previous in self.predecessors(path)]
+        shapes = [Counter(pattern_of(entry.path) for entry in entries) for entries in recent]
+        if not shapes:
+            return ""
+        missing = reduce(and_, shapes) - Counter(map(pattern_of, save.files))
+        return min(missing, default="")
 
-    def _previous_directory(self, save: Save) -> list[Entry]:
-        """Return the files of the previous directory, without those that an evaluation added to it later."""
-        for previous in self.predecessors(save.folder):
-            files = [entry for entry in self._listing.below(previous.path) if self._may_be_saved(entry)]
-            if files:
-                largest = max(files, key=lambda entry: entry.size)
-                return [entry for entry in files if resembles_save(entry.path) or _is_near(entry, largest, save)]
-        return []
+    def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
+        """Return the files of an earlier directory, without those that an evaluation added to it later."""
+        files = list(filter(self._may_be_saved, islice(self._listing.below(previous.path), FILES_MAX)))
+        largest = max(files, key=lambda entry: entry.size, default=previous)
+        return [entry for entry in files if resembles_save(entry.path) or _is_near(entry, largest, save)]
 
-    def _previous_files(self, save: Save) -> list[Entry]:
-        """Return the files that were written with or just after the predecessors of this save's files."""
-        earlier = [entry for path in save.files if not is_report(path) for entry in self.predecessors(path)[:1]]
-        if not earlier:
-            return []
-        first = min(earlier, key=lambda entry: entry.mtime_ns)
+    def _files_after(self, first: Entry, save: Save) -> list[Entry]:
+        """Return a listed file, and the files with its number that were written just after it."""
+        folder = parent_of(first.path)
         if _is_reused(name_of(save.folder)) and not save.number:
             entries = [each for each in self._listing.below(save.folder) if step_of(name_of(each.path)) is None]
         else:
-            patterns = filter(resembles_save, self._names_by_pattern(save.folder))
-            entries = [entry for pattern in patterns for entry in self._with_step_of(first, pattern)]
+            ending = os.path.splitext(first.path)[1]
+            names = self._names_by_number(folder)[_number_of(name_of(first.path))]
+            alike = (name for name in names if resembles_save(name) or (ending and name.endswith(ending)))
+            entries = list(filter(None, (self._listing.get(joined(folder, name)) for name in alike)))
         later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
         return [entry for entry in later if self._may_be_saved(entry) and _is_near(entry, first, save)]
-
-    def _with_step_of(self, first: Entry, pattern: str) -> Iterable[Entry]:
-        """Return the listed files beside `first` that have a pattern, and belong to the same step."""
-        folder = parent_of(first.path)
-        step = _number_of(name_of(first.path))
-        names = [name for name in self._names_by_pattern(folder).get(pattern, ()) if _number_of(name) == step]
-        return filter(None, (self._listing.get(joined(folder, name)) for name in names))
 
     def _may_be_saved(self, entry: Entry) -> bool:
         """Whether a listed file may be written with every save. A best model and results are not."""
         name = name_of(entry.path)
-        is_occasional = "best" in name.lower() or mentions_data(name) or is_log_in_checkpoint(name)
+        is_occasional = "best" in name.lower() or mentions_data(name) or not _may_be_state(name)
         return entry.type == "f" and entry.path not in self._continuous and not is_occasional
+
+
+def _may_be_state(path: str) -> bool:
+    """Whether a program may load a file when it resumes. It does not load logs or images."""
+    return not (is_log_in_checkpoint(name_of(path)) or path.lower().endswith(MEDIA))
 
 
 def _is_near(entry: Entry, other: Entry, next_save: Save) -> bool:

@@ -18,7 +18,6 @@ class Settings:
     urgent: bool = False  # somebody waits for the snapshot, so nothing is paced
     stop: Callable[[], bool] = lambda: False  # whether the watch is stopping
     incomplete_seconds: float = INCOMPLETE_SECONDS  # then a checkpoint that seems incomplete is stored as it is
-    is_attempt: bool = False  # `spore run` began the watch
     is_supervised: bool = False  # `spore run` is running a command in the directory, and records unclosed files
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
     is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs

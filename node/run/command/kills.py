@@ -145,7 +145,9 @@ class KillMonitor:
         was_stopped = self._stopped_at < math.inf
         was_killed = code - 128 in ABRUPT
         has_crashed = code in EXCEPTION_CODES or code > 128
-        may_have_raised = not was_stopped and not (code > 128 and self._saw_kill and code - 128 != SIGINT)
+        has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
+        may_have_raised = not (was_stopped or has_died_of_signal)
+        written_last = self._files.written_last()
         since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
         for path, write in self._files.closed.items():
             if path in recorded:
@@ -154,9 +156,8 @@ class KillMonitor:
             if is_cut_off(Path(self._root, path)):
                 record_unclosed(self._root, [path])
             elif (was_stopped or has_crashed) and write.closed_at > since and not is_deliberate:
-                record_unclosed(
-                    self._root, [path], Mark.UNWOUND if may_have_raised or write.was_signalled else Mark.LAST
-                )
+                is_unwound = path in written_last and (may_have_raised or write.was_signalled)
+                record_unclosed(self._root, [path], Mark.UNWOUND if is_unwound else Mark.LAST)
 
     # --- processes ---
 
@@ -284,8 +285,8 @@ class KillMonitor:
         for path, event in self._events.read():
             if _is_ignored(path):
                 continue
-            if event is Event.ARRIVED:
-                self._files.record_arrival(path)
+            if event in (Event.ARRIVED, Event.RENAMED):
+                self._files.record_arrival(path, event is Event.RENAMED)
                 continue
             if path in self._continuous:
                 self.activity.forget(path)

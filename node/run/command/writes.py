@@ -17,7 +17,7 @@ from storage.snapshots.listing import joined
 WRITES = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE | inotify.IN_MOVED_TO | inotify.IN_CREATE
 MASK = WRITES | inotify.FOLDER_ONLY | inotify.IN_EXCL_UNLINK
 FOLDERS_MAX = 2_000  # the agent needs watches from the same per-user limit, which can be as low as 8,192
-ARRIVALS_MAX = 500  # per new directory; one that was renamed into place may have millions of files
+ARRIVALS_MAX = 500  # per new directory, so that listing a copied data set does not delay the checks
 EVENTS_MAX = 16_384  # per read: the kernel's default queue
 SKIPPED = (ASIDE, RESTORING, HELD_FOLDER, ".git", ".venv", "__pycache__")  # in no snapshot
 
@@ -26,14 +26,15 @@ class Event(Enum):
     CREATED = auto()
     MODIFIED = auto()
     CLOSED = auto()
-    ARRIVED = auto()  # a new directory, a file that it had before it was watched, or a renamed file
+    ARRIVED = auto()  # a new directory, or a file that it had before it was watched
+    RENAMED = auto()  # a file has got this path
 
 
 _EVENTS = {
     inotify.IN_CREATE: Event.CREATED,
     inotify.IN_MODIFY: Event.MODIFIED,
     inotify.IN_CLOSE_WRITE: Event.CLOSED,
-    inotify.IN_MOVED_TO: Event.ARRIVED,
+    inotify.IN_MOVED_TO: Event.RENAMED,
 }
 
 
@@ -76,7 +77,8 @@ class WriteEvents:
             path = joined(self._folders[watch], name)
             if mask & inotify.IN_ISDIR:
                 self._watch_tree(path, FOLDERS_MAX // 20)
-                yield from self._arrivals(path)
+                if not mask & inotify.IN_MOVED_TO:  # a program renames a directory once it is finished
+                    yield from self._arrivals(path)
             elif mask in _EVENTS:
                 yield path, _EVENTS[mask]
 

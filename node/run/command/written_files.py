@@ -8,6 +8,7 @@ leaves the program what its own disk would have had.
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -40,7 +41,8 @@ class Write:
     is_surveyed: bool = False
     is_recorded: bool = False  # as continuous
     is_created: bool = False
-    has_arrived: bool = False  # by a rename, or with a new directory
+    has_arrived: bool = False  # with a new directory
+    is_renamed: bool = False
     is_modified: bool = False  # by a system call; a write through a mapping causes no event
     is_appended: bool = False
     is_mapped: bool = False
@@ -111,10 +113,10 @@ class WrittenFiles:
         suspects[path] = write
         self._last_closed = [*self._last_closed[-FILES_MAX:], write]
 
-    def record_arrival(self, path: str) -> None:
+    def record_arrival(self, path: str, is_renamed: bool) -> None:
         """Note a new directory, a file that it already has, or a file that was renamed to this path."""
         self.closed.pop(path, None)
-        self.closed[path] = Write(path, closed_at=time.monotonic(), has_arrived=True)
+        self.closed[path] = Write(path, closed_at=time.monotonic(), has_arrived=not is_renamed, is_renamed=is_renamed)
         if self.open and resembles_save(path) and os.path.isfile(f"{self._root}/{path}"):
             for other in self.open.values():
                 other.outlasted.setdefault(pattern_of(path), [self.closed[path]])
@@ -125,12 +127,14 @@ class WrittenFiles:
         A save is not opened, which would pass for the command's read of its checkpoint.
         """
         path = write.path
-        if write.is_appended or is_report(path) or resembles_save(path) or self._is_in_a_save(path):
+        if is_report(path) or resembles_save(path) or self._is_in_a_save(path):
             return
         with suppress(DamagedError), opened(Path(self._root, path)) as file:
             write.size = os.fstat(file.fileno()).st_size
             write.sample = _sample(file.fileno(), write.size)
-            if earlier is not None and 0 < earlier.size < write.size:
+            if earlier is not None and write.size < earlier.size:
+                write.is_appended = write.is_recorded = False
+            elif earlier is not None and 0 < earlier.size < write.size:
                 write.is_appended = _sample(file.fileno(), earlier.size) == earlier.sample
 
     def is_continuous(self, write: Write) -> bool:
@@ -180,6 +184,17 @@ class WrittenFiles:
         folder = parent_of(path)
         is_selected = any(matches(self._globs, each) for each in with_parents(path))
         return is_selected or step_of(f"{folder}/") is not None
+
+    def written_last(self) -> set[str]:
+        """Return the closed files after which the command wrote only reports. An exception can have closed no other."""
+        mtimes_ns = {}
+        for path, write in self.closed.items():
+            with suppress(OSError):
+                status = os.lstat(f"{self._root}/{path}")
+                if stat.S_ISREG(status.st_mode) and not self.is_continuous(write):
+                    mtimes_ns[path] = status.st_mtime_ns
+        last_ns = max((mtimes_ns[path] for path in mtimes_ns if not is_report(path)), default=0)
+        return {path for path in mtimes_ns if mtimes_ns[path] >= last_ns and not self.closed[path].is_renamed}
 
     def closed_just_now(self) -> list[Write]:
         """Return the files that were closed a moment ago with no write after them, as a kill would leave them."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.watch.unclosed import UnclosedFiles
+from node.watch.unclosed import Mark, UnclosedFiles
 from tests.support.paths import ROOT
 
 SUPERVISE = """
@@ -95,15 +95,36 @@ CASES = {
         python("f = begin('state.chk'); begin('status.json').close(); time.sleep(0.3); stop()"),
         {"state.chk"},
     ),
+    "rewritten after it seemed to grow": (
+        python("for n in 600, 700: begin('a', b'x' * n).close(); time.sleep(0.5)\nf = begin('a'); stop()"),
+        {"a"},
+    ),
     "mapped": (python("import mmap; f = begin('state.dat', mode='w+b'); m = mmap.mmap(f.fileno(), 0); stop()"), set()),
 }
+
+
+def record_of(folder: Path, command: list[str]) -> UnclosedFiles:
+    supervisor = [sys.executable, "-c", SUPERVISE, *command]
+    subprocess.run(
+        supervisor, cwd=folder, env={"PYTHONPATH": str(ROOT)}, check=True, timeout=120, start_new_session=True
+    )
+    return UnclosedFiles.read(str(folder))
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_file_is_unclosed_if_a_kill_closed_it(tmp_path: Path, case: str) -> None:
     command, unclosed = CASES[case]
-    supervisor = [sys.executable, "-c", SUPERVISE, *command]
-    subprocess.run(
-        supervisor, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, check=True, timeout=120, start_new_session=True
-    )
-    assert set(UnclosedFiles.read(str(tmp_path)).mtimes_ns) == unclosed
+    assert set(record_of(tmp_path, command).mtimes_ns) == unclosed
+
+
+@pytest.mark.parametrize(
+    ("ending", "marks"),
+    [
+        ("begin('b').close(); sys.exit(1)", {"a": Mark.LAST, "b": Mark.UNWOUND}),
+        ("os.rename('a', 'b'); sys.exit(1)", {"b": Mark.LAST}),
+        ("stop()", {"a": Mark.LAST}),
+        ("sys.exit(99)", {}),
+    ],
+)
+def test_only_the_last_file_before_an_exception_may_be_cut_off(tmp_path: Path, ending: str, marks: dict) -> None:
+    assert record_of(tmp_path, python(f"begin('a').close(); time.sleep(0.3); {ending}")).marks == marks

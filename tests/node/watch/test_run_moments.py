@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import time
 
 import pytest
@@ -58,13 +59,42 @@ def test_the_files_of_an_overwritten_save_change_together(run):
     assert run.files() == {"actor.xyz": NEW, "critic.xyz": NEW, "game-1.sgf": b"unrelated"}
 
 
-def test_a_torn_file_does_not_undo_an_unrelated_save(run):
-    run.saved_earlier("state.chk")
+@pytest.mark.parametrize("torn", ["game_7.sgf", "curve.png", "best.chk"])
+def test_a_torn_file_does_not_undo_an_unrelated_save(run, torn):
+    run.saved_earlier("state.chk", "curve.png", "best.chk")
     write(run.top / "state.chk", NEW)
-    write(run.top / "sample_7.png", b"half")
-    run.mark("sample_7.png", Mark.UNCLOSED)
-    assert set(run.update(ended=True).pending) == {"sample_7.png"}
+    write(run.top / torn, b"half")
+    run.mark(torn, Mark.UNCLOSED)
+    assert set(run.update(ended=True).pending) == {torn}
     assert run.files()["state.chk"] == NEW
+
+
+def test_a_counter_goes_back_with_its_interrupted_save(run):
+    write(run.top / "step.txt", b"9")
+    run.saved_earlier("state.chk")
+    write(run.top / "step.txt", b"10")
+    write(run.top / "state.chk", b"half")
+    run.mark("state.chk", Mark.UNCLOSED)
+    run.update(ended=True)
+    assert run.files() == {"state.chk": OLD, "step.txt": b"9", "step.txt~incomplete": b"10"}
+
+
+@pytest.mark.parametrize("separator", ["/", "_"])
+def test_a_file_that_only_some_saves_have_is_not_awaited(run, separator):
+    run.saved_earlier(f"step4{separator}model.chk", f"step5{separator}model.chk", f"step5{separator}ema.chk")
+    write(run.top / f"step6{separator}model.chk", NEW)
+    assert not run.update().pending
+
+
+def test_saves_that_replace_each_other_quickly_share_one_wait(run, monkeypatch):
+    run.saved_earlier("step_0/state.chk", "step_0/config.yaml")
+    began = time.monotonic()
+    for step in range(1, 4):
+        monkeypatch.setattr(time, "monotonic", lambda step=step: began + step * 0.6 * PAUSE_SECONDS)
+        write(run.top / f"step_{step}/state.chk", NEW)
+        shutil.rmtree(run.top / f"step_{step - 1}")
+        run.update()
+    assert run.files() == {"step_3/state.chk": NEW}
 
 
 @pytest.mark.parametrize("ending", ["none", "orderly", "exception"])
