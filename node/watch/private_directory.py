@@ -21,7 +21,7 @@ from node.host.atomic_files import replace_file
 from storage.blobstore.volume_links import WatchedVolume
 from storage.snapshots.entries import ASIDE
 
-LABEL_CHARACTERS_MAX = 60  # of up to four bytes each, in a name of 255 bytes
+LABEL_CHARACTERS_MAX = 60  # a character takes up to four of a name's 255 bytes
 MODE = 0o755  # the agent may belong to another user; each directory of set-aside files has the mode 0700
 SERVED = "directory"  # a file with the relative path of the directory that the private one belongs to
 _NAME = re.compile(r".*-[0-9a-f]{12}", re.DOTALL)

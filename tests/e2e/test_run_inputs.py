@@ -146,6 +146,7 @@ def test_a_run_without_a_snapshot_keeps_its_versions_and_a_deleted_one_does_not(
         publish(fleet, tmp_path / "early", "code/early", {"version": "2"})
         assert attempt() == "1"
         fleet.spore("a", "rm", "watch/run11", "--yes")
+        (machine.outputs / "version").unlink()  # the new run refuses the files of the deleted one
         assert attempt() == "2"
         publish(fleet, tmp_path / "early", "code/early", {"version": "3"})
         assert attempt() == "2"
