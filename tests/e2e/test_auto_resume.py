@@ -51,7 +51,9 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     [
         pytest.param("directory_listing loader_workers sweep folds stages early_stopping changed_settings", id="short"),
         pytest.param(
-            "new_trial required_and_anyway again unseeded data_in_files wrappers", id="rest", marks=pytest.mark.soak
+            "new_trial required_and_anyway again unseeded data_in_files wrappers schedules",
+            id="rest",
+            marks=pytest.mark.soak,
         ),
     ],
 )

@@ -4,6 +4,7 @@ This process imports the libraries once, without spore. Each attempt is a fork, 
 is the reference. A script reports its results with `see`. A scenario fails with an AssertionError.
 """
 
+import gc
 import json
 import os
 import shutil
@@ -281,7 +282,7 @@ def unseeded(call):
         torch.nn.init.zeros_(net.adapters[0].weight)
         torch.nn.init.trunc_normal_(net.adapters[1].weight, std=0.02)
         torch.nn.init.orthogonal_(net.adapters[2].weight)
-        net.adapters.bfloat16()
+        net.adapters.bfloat16().float()  # as PEFT does
         call(net, datasets.Dataset.from_list(rows(3)).shuffle(0).with_format("torch"))
 
     save_base()
@@ -326,6 +327,53 @@ def wrappers(call):
         assert "own resume logic" in agrees(partial(one_model, train, kind=Loading), {"term": 6}, repeated=None).said
 
 
+def fit_variant(saver, plateau=False, generator=False, **options):
+    class Scheduled(Module):
+        def train_dataloader(self):
+            own = torch.Generator().manual_seed(1) if generator else None
+            return DataLoader(self.rows, batch_size=4, shuffle=True, generator=own)
+
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            kinds = torch.optim.lr_scheduler
+            kind = partial(kinds.ReduceLROnPlateau, patience=0) if plateau else partial(kinds.StepLR, step_size=1)
+            return {"optimizer": optimizer, "lr_scheduler": kind(optimizer), "monitor": "score"}
+
+    torch.manual_seed(0)
+    module = Scheduled(Net(), rows(3), 0.02, 0)
+    options |= {"enable_progress_bar": False, "default_root_dir": "out", "max_epochs": 4}
+    trainer = lightning.Trainer(callbacks=[ModelCheckpoint(**saver)], **options)
+    trainer.fit(module, val_dataloaders=DataLoader(rows(-9), batch_size=8))
+    see(module.net.head.tolist(), trainer.global_step)
+
+
+def schedules(call):
+    """Saves, evaluations and limits that fall on other steps than the ends of epochs."""
+    if call is train:
+        scripts = [
+            partial(one_model, train, save_strategy="steps", save_steps=3, max_steps=14),
+            partial(one_model, train, epochs=4, gradient_accumulation_steps=2, lr_scheduler_type="cosine"),
+            partial(one_model, train, epochs=9, patience=3, save_total_limit=1),
+            partial(one_model, train, epochs=9, patience=3, save_strategy="best"),
+        ]
+    else:
+        scripts = [
+            partial(fit_variant, {"every_n_train_steps": 3}, max_steps=14),
+            partial(fit_variant, {"every_n_train_steps": 4}),
+            partial(fit_variant, {}, max_steps=14),
+            partial(fit_variant, {"monitor": "score"}, accumulate_grad_batches=2),
+            partial(fit_variant, {}, val_check_interval=2),
+            partial(fit_variant, {}, plateau=True),
+            partial(fit_variant, {}, generator=True),
+        ]
+    for script in scripts:
+        expected = agrees(script, {"term": 3}, {"term": 5}, {"term": 2}, repeated=None)
+        # That fit's last save precedes an epoch's validation, which Lightning omits when it resumes.
+        if script.args[0] != {"every_n_train_steps": 3}:
+            assert run(script).seen == expected.seen
+
+
+gc.freeze()  # or each fork's collections would copy the libraries' memory
 transformers.logging.set_verbosity_error()
 for scenario in sys.argv[2:]:
     for library in (train, fit):

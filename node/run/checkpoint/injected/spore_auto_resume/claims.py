@@ -10,7 +10,7 @@ from dataclasses import asdict
 from .attempt import attempt_file, attempt_id
 from .labels import Label
 
-_own: dict[str, Label] = {}  # of this process, in case the temporary directory is missing
+_own: dict[str, Label] = {}  # this process's calls, in case the temporary directory is missing
 
 
 def claim(label: Label, is_finished: bool = False) -> None:

@@ -84,7 +84,8 @@ class _Digest:
         if isinstance(value, (dict, UserDict)):
             is_settings = hasattr(value, "__dict__")  # such as Lightning's `hparams`
             items = _relevant(value) if is_settings else value
-            return [sorted(items.items(), key=lambda item: str(item[0]))]
+            pairs = [(ascii(key).encode() if str(key).isidentifier() else key, items[key]) for key in items]
+            return [sorted(pairs, key=lambda pair: repr(pair[0]))]  # a field's name is not a file's
         if isinstance(value, (FunctionType, MethodType, partial)):
             return _references(value)
         return self._object_parts(value)

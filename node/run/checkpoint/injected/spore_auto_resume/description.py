@@ -34,6 +34,7 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
         "the run's name": run_name(),
         "the model": [type(modules[0]).__name__, [(name, _shape(each)) for name, each in tensors.items()]],
         "an activation, dropout or loss": list(map(repr, functions)),
+        "an argument of the model or a layer": list(filter(None, map(_constructor_arguments, modules))),
         "the output directory": numberless_directory,
         "a variable of the loops around the call": identity.loops(frames),
         "the Optuna trial": _trial_parameters(frames),
@@ -57,6 +58,13 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
 def _shape(tensor: Any) -> tuple[int, ...]:
     """Return the shape that a tensor has before DeepSpeed shards it. A lazy module's parameters have none yet."""
     return () if "Uninitialized" in type(tensor).__name__ else tuple(getattr(tensor, "ds_shape", tensor.shape))
+
+
+def _constructor_arguments(module: Any) -> dict[str, str]:
+    """Describe the rates, factors and numbers of heads that a module was built with. No shape reveals them."""
+    code = getattr(type(module).__init__, "__code__", None)
+    given = {name: value for name, value in scalars(module).items() if name in getattr(code, "co_varnames", ())}
+    return settings({name: value for name, value in given.items() if isinstance(value, float) or "head" in name})
 
 
 def _saved_buffers(modules: list[Any]) -> list[Any]:
@@ -94,7 +102,7 @@ def _trial_parameters(frames: list[Any]) -> object:
 
 def _command_line() -> list[str]:
     """Return the script's words, without the incidental options and their values."""
-    words = []
+    words: list[str] = []
     option = ""
     for word in sys.argv[1:]:
         if word.startswith("--") or "=" in word:

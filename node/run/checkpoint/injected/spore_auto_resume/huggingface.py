@@ -131,7 +131,6 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     public = {name: value for name, value in configuration.items() if not name.startswith("_")}
     objects = {
         "the training data": data.digest_of(trainer.get_train_dataloader if dataset is None else dataset),
-        "the evaluation data": data.digest_of(trainer.eval_dataset if args.metric_for_best_model else None),
         "the adapter": getattr(model, "peft_config", None),
         "the loss": [loss, description.scalars(loss), getattr(trainer, "compute_loss_func", None)],
         "the optimizer": [trainer.optimizer, trainer.lr_scheduler, getattr(trainer, "optimizer_cls_and_kwargs", None)],
@@ -139,6 +138,8 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     }
     label.essentials.update(description.settings(objects) | description.settings(public, "the model's "))
     label.essentials.update(description.optimization([trainer.optimizer], [trainer.lr_scheduler]))
+    evaluation = description.settings({"the evaluation data": data.digest_of(trainer.eval_dataset)})
+    (label.essentials if args.metric_for_best_model else label.details).update(evaluation)
     stopping = Stoppers(trainer.callback_handler.callbacks).settings()
     (label.essentials if args.restore_callback_states_from_checkpoint else label.details).update(stopping)
     label.details.update(description.settings(description.scalars(trainer.data_collator), "the collator's "))

@@ -33,6 +33,7 @@ _INCIDENTAL = re.compile(
     r"|logger|logdir|report|verbose|quiet|tqdm|progress|wandb|hub|save|(?:out|output|root|work|run|ckpt)[-_]?(?:dir|path)"
     r"|(?:run|exp|experiment|job)[-_](?:name|id)|resume|cache|workers|proc|pin[-_]memory|prefetch|devices|gpus?|nodes"
     r"|accelerator|(?:local|global)[-_]rank|world[-_]size|fused|foreach|ddp|host|port|pid|timestamp|start[-_]time"
+    r"|pause|sleep|seconds"
     r"|transformers_version|peft_version|name_or_path)(?![a-z])|(?:^|--|\.)(?:steps|epochs|device|training|out|output)$",
     re.IGNORECASE,
 )

@@ -99,12 +99,13 @@ def _describe(trainer: Any, library: str, script_choice: object) -> Call:
     is_monitored = any(getattr(each, "monitor", None) for each in trainer.callbacks)
     essentials = {
         "the training data": _data_digest(source),
-        "the validation data": is_monitored and _data_digest(trainer.fit_loop.epoch_loop.val_loop._data_source),
         "the monitored metric": [(each.monitor, getattr(each, "mode", "")) for each in _best_savers(trainer)],
         "the seed": weights.chosen_seed(),
     }
     label.essentials.update(description.settings(essentials) | description.settings(model.hparams, "the model's "))
     label.essentials.update(Stoppers(trainer.callbacks).settings())
+    validation = _data_digest(trainer.fit_loop.epoch_loop.val_loop._data_source)
+    (label.essentials if is_monitored else label.details)["the validation data"] = description.text(validation)
     names = ("accumulate_grad_batches", "gradient_clip_val", "limit_train_batches", "precision", "min_epochs")
     details = {name: getattr(trainer, name) for name in names}
     details["batch_size"] = getattr(source.instance, "batch_size", None)
@@ -165,7 +166,7 @@ class _Fit:
         self._metrics: dict[str, float] = {}  # of the checkpoint
         self._to_replay: dict[str, Any] | None = None  # the checkpoint's generators, until training begins
         self._epoch_generators: dict[str, Any] | None = None
-        self._saved_step = 0
+        self._saved_step = self._saved_epochs = 0
         self._is_training = self._is_signalled = self._is_extra = False
 
     def describe_model(self, proceed: partial[Any]) -> None:
@@ -195,9 +196,11 @@ class _Fit:
         proceed()
         if hook == "on_fit_start":  # in which `LearningRateFinder` runs the loops for itself
             self._is_training = True
-            self._epoch_generators = replay.random_state()
+            self._epoch_generators = replay.random_state(self._trainer)
         elif hook == "on_train_start" and self._resumption.checkpoint is not None:
-            self._stoppers.restore(self._resumption.checkpoint.label.state.get("stoppers", []))
+            saved = self._resumption.checkpoint.label
+            self._stoppers.restore(saved.state.get("stoppers", []))
+            replay.complete_epoch(self._trainer, self._metrics, is_scheduler_due=not saved.is_extra)
 
     def _begin(self) -> None:
         """Choose and load the checkpoint. An error in the choice is only a warning, as the script must not fail."""
@@ -249,11 +252,11 @@ class _Fit:
         proceed()
 
     def begin_epoch(self, proceed: partial[Any]) -> None:
-        """Note the random state that orders an epoch's batches. After a resume, go on with the next batch."""
+        """Note the random state that orders an epoch's batches. After a resume, continue at the next batch."""
         loop, fetcher = proceed.args
         saved = self._to_replay
         if self._trainer.current_epoch > 0:
-            self._epoch_generators = replay.random_state()
+            self._epoch_generators = replay.random_state(self._trainer)
         proceed()
         if saved is None or not self._is_training:
             return
@@ -261,13 +264,13 @@ class _Fit:
         self._trainer._checkpoint_connector._ckpt_path = None  # or `ModelCheckpoint` would never rotate that file
         done = loop.batch_progress.current.ready
         self._epoch_generators = saved.get("epoch" if done else "save")
-        replay.set_random_state(self._epoch_generators)
+        replay.set_random_state(self._trainer, self._epoch_generators)
         is_stateful = any(hasattr(each, "load_state_dict") for each in fetcher.combined_loader.flattened)
         is_consumed = any(hasattr(each, "__next__") for each in fetcher.combined_loader.flattened)
         if done < self._trainer.num_training_batches and not (is_stateful or is_consumed):
             replay.skip_batches(fetcher, done)
         if done:
-            replay.set_random_state(saved.get("save"))
+            replay.set_random_state(self._trainer, saved.get("save"))
 
     def dump(self, proceed: partial[Any]) -> Any:
         """Label a checkpoint. One without optimizer state gets only the call's id, which shows whose best it is."""
@@ -288,8 +291,9 @@ class _Fit:
                 state={"stoppers": self._stoppers.state()},
             )
             checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
-            checkpoint[GENERATORS] = {"save": replay.random_state(), "epoch": self._epoch_generators}
+            checkpoint[GENERATORS] = {"save": replay.random_state(self._trainer), "epoch": self._epoch_generators}
             self._saved_step = trainer.global_step
+            self._saved_epochs = trainer.fit_loop.epoch_progress.current.processed
         checkpoint[KEY] = replace(label, step=trainer.global_step).text()
         return checkpoint
 
@@ -307,7 +311,10 @@ class _Fit:
             self._stop_if_signalled()
 
     def end_epoch(self, proceed: partial[Any]) -> None:
-        """Stop between two epochs."""
+        """Stop between two epochs. Lightning omits a step of `ReduceLROnPlateau` if it has resumed in this one."""
+        loaded = self._resumption.checkpoint
+        if loaded is not None and self._trainer.global_step > loaded.label.step:
+            proceed.args[0]._restarting = False
         proceed()
         self._stop_if_signalled()
 
@@ -318,7 +325,8 @@ class _Fit:
         if not (output and self._is_training):
             return
         must_stop = self._ranks.any(self._is_signalled, trainer.strategy.root_device)
-        if must_stop and trainer.global_step > self._saved_step:
+        position = (trainer.global_step, trainer.fit_loop.epoch_progress.current.processed)
+        if must_stop and position > (self._saved_step, self._saved_epochs):
             self._save_extra(output)
         if self._ranks.rank == 0 and trainer.global_step == self._saved_step:
             self._resumption.delete_extra_saves()
@@ -343,7 +351,7 @@ class _Fit:
         trainer = self._trainer
         for name, value in self._metrics.items():
             trainer.callback_metrics.setdefault(name, import_module("torch").tensor(value))
-        replay.set_random_state((self._to_replay or {}).get("save"))
+        replay.set_random_state(self._trainer, (self._to_replay or {}).get("save"))
         if self._ranks.rank == 0:
             self._resumption.finish(not trainer.should_stop or self._stoppers.have_lost_patience())
         self._is_training = False

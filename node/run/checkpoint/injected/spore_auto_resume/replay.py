@@ -10,6 +10,7 @@ import random
 import sys
 import time
 from contextlib import suppress
+from itertools import zip_longest
 from typing import Any
 
 from .attempt import say
@@ -17,10 +18,17 @@ from .attempt import say
 SKIP_SECONDS = 300.0  # to load the batches before the checkpoint; an attempt must have time left to train
 
 
-def random_state() -> dict[str, Any]:
-    """Return the state of the global generators, in types that `torch.load` accepts with `weights_only=True`."""
+def _loader_generators(trainer: Any) -> list[Any]:
+    loaders = getattr(trainer.fit_loop._combined_loader, "flattened", [])
+    generators = [getattr(each, "generator", None) for each in loaders]
+    return [each for each in generators if isinstance(each, sys.modules["torch"].Generator)]
+
+
+def random_state(trainer: Any) -> dict[str, Any]:
+    """Return the state of the generators, in types that `torch.load` accepts with `weights_only=True`."""
     torch = sys.modules["torch"]
     state = {"python": random.getstate(), "torch": torch.get_rng_state().tolist()}
+    state["loaders"] = [each.get_state().tolist() for each in _loader_generators(trainer)]
     if torch.cuda.is_initialized():
         state["cuda"] = torch.cuda.get_rng_state().tolist()
     with suppress(KeyError, AttributeError):
@@ -29,15 +37,40 @@ def random_state() -> dict[str, Any]:
     return state
 
 
-def set_random_state(state: dict[str, Any] | None) -> None:
+def set_random_state(trainer: Any, state: dict[str, Any] | None) -> None:
     """Restore a result of `random_state`, as far as this machine has the same generators."""
     torch = sys.modules["torch"]
     if state is not None:
         with suppress(Exception):
             random.setstate(state["python"])
             torch.set_rng_state(torch.ByteTensor(state["torch"]))
+            for generator, saved in zip_longest(_loader_generators(trainer), state.get("loaders", [])):
+                if saved is None:  # the first epoch's state was noted before the loader existed
+                    generator.manual_seed(generator.initial_seed())
+                else:
+                    generator.set_state(torch.ByteTensor(saved))
             sys.modules["numpy"].random.set_state(state["numpy"])
             torch.cuda.set_rng_state(torch.ByteTensor(state["cuda"]))
+
+
+def complete_epoch(trainer: Any, metrics: dict[str, float], is_scheduler_due: bool) -> None:
+    """After a checkpoint at an epoch's end, do the rest of `on_advance_end` in loops/fit_loop.py.
+
+    Lightning saves before it steps a `ReduceLROnPlateau`, and with `max_steps` it would count an empty epoch.
+    """
+    loop = trainer.fit_loop
+    progress = loop.epoch_progress
+    if progress.current.processed != progress.current.started:
+        return
+    with suppress(Exception):  # the metric may be missing, and versions before 2.5 have no restart stages
+        progress.current.completed = progress.current.processed
+        progress.total.completed = progress.total.processed
+        loop._restarting = loop.epoch_loop.restarting = False
+        loop.reset_restart_stage()
+        loop.epoch_loop.reset_restart_stage()
+        if is_scheduler_due:
+            trainer.callback_metrics.update({name: sys.modules["torch"].tensor(metrics[name]) for name in metrics})
+            loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
 
 
 def skip_batches(fetcher: Any, count: int) -> None:

@@ -102,13 +102,23 @@ def sample(tensor: Any, count: int) -> list[float]:
     return list(tensor.detach().reshape(-1)[::stride].tolist())
 
 
+def _rounding_error(values: list[float]) -> float:
+    """Return the precision of the narrowest type that holds the values. PEFT casts adapters to 16 bits and back."""
+    torch = sys.modules["torch"]
+    for dtype in (torch.bfloat16, torch.float16):
+        if torch.tensor(values, dtype=dtype, device="cpu").tolist() == values:
+            return float(2 * torch.finfo(dtype).eps)
+    return 1e-6
+
+
 def draw_of(tensor: Any) -> Draw | None:
     """Return the random initialization that a tensor still has. It may have been copied, cast or scaled since."""
     values = sample(tensor, DRAW_VALUES)
     if not any(values) or not tensor.is_floating_point():
         return None
-    tolerance = max(1e-6, 2 * sys.modules["torch"].finfo(tensor.dtype).eps)
-    for draw in _draws[tensor.numel()]:
+    tolerance = _rounding_error(values)
+    draws = _draws[tensor.numel()]
+    for draw in [each for each in draws if each.values == values] or draws:
         ratios = sorted(value / drawn for value, drawn in zip(values, draw.values) if value and drawn)
         scale = ratios[len(ratios) // 2] if len(ratios) >= SCALED_VALUES_MIN else 1
         unchanged = sum(abs(ratio - scale) <= tolerance * abs(scale) for ratio in ratios)
