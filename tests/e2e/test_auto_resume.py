@@ -69,4 +69,5 @@ def test_saving_an_earlier_model_again_is_not_starting_over(tmp_path: Path) -> N
         for _ in range(2):
             code = machine.run("two", [sys.executable, "-c", TWO_MODELS, machine.outputs], "--require-resume")
             assert code == 3, machine.said()
-        assert "two resumed from b/step-5.pt" in machine.said()
+        assert "two resumed from a/step-5.pt" in machine.said()  # the first that it loaded
+        assert "warning" not in machine.said()

@@ -201,7 +201,9 @@ def new_trial(call):
     first, second = (partial(_run_trial, SimpleNamespace(params={"gain": each})) for each in (1, 2))
     expected = alone(second)
     run(first, term=6)
-    assert run(second).seen == expected.seen
+    result = run(second)
+    assert result.seen == expected.seen
+    assert "--resume-anyway" not in result.said
 
 
 def folds(call):

@@ -32,7 +32,7 @@ ATTEMPT_VARIABLE = "SPORE_ATTEMPT"  # the run's name, a slash, and a word that i
 AGAIN_VARIABLE = "SPORE_AGAIN"  # "1" under `spore run --again`
 REQUIRED_VARIABLE = "SPORE_REQUIRE_RESUME"  # "1" under `spore run --require-resume`
 ANYWAY_VARIABLE = "SPORE_RESUME_ANYWAY"  # the real path that `spore run --resume-anyway` names
-DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has warned that a training call starts over
+DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has said why a training call starts over
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 
 # A library's module, and the module of this package that patches it.

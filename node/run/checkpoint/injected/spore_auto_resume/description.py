@@ -18,6 +18,9 @@ from .labels import Label
 
 WEIGHT_VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
 LIMIT = "the number of steps or epochs"
+LOOPS = "a variable of the loops around the call"
+TRIAL = "the Optuna trial"
+OUTPUT = "the output directory"
 NUMBER = "the output directory's number"
 
 _WRAPPER = re.compile(r"_orig_mod\.|_(fsdp|checkpoint)_wrapped_module\.")
@@ -35,9 +38,9 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
         "the model": [type(modules[0]).__name__, [(name, _shape(each)) for name, each in tensors.items()]],
         "an activation, dropout or loss": list(map(repr, functions)),
         "an argument of the model or a layer": list(filter(None, map(_constructor_arguments, modules))),
-        "the output directory": numberless_directory,
-        "a variable of the loops around the call": identity.loops(frames),
-        "the Optuna trial": _trial_parameters(frames),
+        OUTPUT: numberless_directory,
+        LOOPS: identity.loops(frames),
+        TRIAL: _trial_parameters(frames),
     }
     if not all(weights.sample(each, 1) for each in tensors.values()):  # the weights are sharded, or not loaded yet
         essentials["the base model"] = data.digest_of([getattr(each, "name_or_path", "") for each in modules[:3]])

@@ -15,7 +15,7 @@ from pathlib import Path
 from . import ANYWAY_VARIABLE, DECLINED, REQUIRED_VARIABLE, attempt, claims, labels, records
 from .attempt import REMEDY, run_directories, say
 from .choice import Limit, Verdict, choose
-from .description import LIMIT, NUMBER, differences, essential_differences
+from .description import LIMIT, LOOPS, NUMBER, OUTPUT, TRIAL, differences, essential_differences
 from .identity import Identity
 from .labels import Checkpoint, Label
 from .ranks import Ranks
@@ -171,9 +171,12 @@ def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
     """Say why a call starts from step 0. That deserves no warning if the checkpoint is plainly another model's."""
     path, saved = verdict.checkpoint
     reasons = "; ".join(verdict.objections[:REASONS_MAX])
-    places = ("the output directory", "a variable of the loops around the call", "the Optuna trial")
-    is_elsewhere = any(saved.essentials.get(name) != label.essentials.get(name) for name in places)
-    is_expected = saved.reruns < label.reruns or (is_elsewhere and call.limit.is_reached(saved))
+    changed = {name for name, value in saved.essentials.items() if label.essentials.get(name) != value}
+    is_next_model = TRIAL in changed or (bool(changed & {OUTPUT, LOOPS}) and call.limit.is_reached(saved))
+    is_expected = is_next_model or saved.reruns < label.reruns
     say(f"{'' if is_expected else 'warning: '}the trainer starts from step 0, and not from {path}: {reasons}")
-    say(f"to resume from it anyway, with its weights and optimizer settings, add --resume-anyway {shlex.quote(path)}")
-    return Resumption(label, is_declined=not is_expected)
+    if TRIAL not in changed:
+        option = f"--resume-anyway {shlex.quote(path)}"
+        say(f"to resume from it anyway, with its weights and optimizer settings, add {option}")
+    # Under `--require-resume`, an expected start stops the run only if the command has loaded nothing before it saves.
+    return Resumption(label, is_declined=not (is_expected and os.environ.get(REQUIRED_VARIABLE) == "1"))
