@@ -51,7 +51,7 @@ _EXPLANATIONS: dict[str, str] = {
     Cause.STEP_FELL: "the step fell",
     Cause.NOT_RESUMED: "the command saved without reading the restored checkpoint",
     Cause.UNOBSERVED: "the agent could not see whether the command read the restored checkpoint",
-    Cause.UNCONFIRMED: "the command may have continued from another checkpoint",
+    Cause.UNCONFIRMED: "the command may not have continued from the newest checkpoint",
     Cause.RENUMBERED: "the command resumed, and then saved under a lower number",
     Cause.NEWEST_DELETED: "the command deleted its newest checkpoint",
     Cause.SHRANK: "half of the data or all checkpoints disappeared",

@@ -608,6 +608,7 @@ ROUTES: Mapping[str, Route] = {
             "name": _TEXT,  # the watch's name or path
             "saved": Argument(str, None),  # the first checkpoint that the command has saved
             "automatic": _FLAG,  # automatic resume has passed it a checkpoint
+            "declined": _FLAG,  # automatic resume has passed it none, and has told the user why
         },
         takes_user=True,
     ),

@@ -134,7 +134,7 @@ class Progress:
         """
         verdict = self._changes.verdict
         if verdict is not None and verdict.started_over_with is not None and self._may_warn:
-            return Cause.NOT_RESUMED
+            return Cause.UNCONFIRMED if self._probe.is_declined else Cause.NOT_RESUMED
         fall = self._fall()
         if verdict is not None and self.awaits_read:
             has_loaded_alternative = verdict.state == runs.READ and not verdict.is_late

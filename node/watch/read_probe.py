@@ -51,6 +51,7 @@ class ReadProbe:
         self._loaded: list[str] = []  # the checkpoints that were read before that save
         self._started_over_with: str | None = None
         self.is_auto_resumed = False  # spore itself has passed a checkpoint to the command's training call
+        self.is_declined = False  # spore has passed none on purpose, and has told the user why
         self.expected: Expectation | None = None
         self.descent = descent or Descent()
 

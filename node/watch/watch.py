@@ -176,9 +176,10 @@ class Watch:
         with suppress(TimeoutError):
             await asyncio.wait_for(request.done.wait(), seconds)
 
-    async def judge_command(self, saves: Sequence[str], is_auto_resumed: bool) -> Verdict:
+    async def judge_command(self, saves: Sequence[str], is_auto_resumed: bool, is_declined: bool) -> Verdict:
         """Return whether the command has resumed, given the saves that `spore run` has noticed."""
         self._probe.is_auto_resumed |= is_auto_resumed
+        self._probe.is_declined |= is_declined
         verdict = await in_thread(partial(self._probe.judge, saves))
         with suppress(SporeError):
             await self._remember_command(self.registration.awaits_read and not verdict.is_newest)

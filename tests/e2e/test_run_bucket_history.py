@@ -97,7 +97,7 @@ def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(s
     with Machine(tmp_path / "2", store.env) as two, Machine(tmp_path / "3", store.env) as three:
         second, third = Run(two, url), Run(three, url)
         assert second.start() == "step-800.pt"
-        assert f"was last written in {first.machine.outputs}" in two.said()
+        assert "was last written in" not in two.said()  # only the home directory differs
         second.save(*range(1, 6))
         objects = len(keys_of(store, url))
         second.save(*range(6, 11), 900)

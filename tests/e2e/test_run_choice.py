@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.ipc.client import Client
+from node.run.checkpoint.injected.spore_auto_resume import DECLINED
 from tests.support.agents import running
 from tests.support.rented import KEEPERS, Machine, token_of
 
@@ -20,6 +21,8 @@ os.chdir(sys.argv[1])
 for word in pathlib.Path("../plan").read_text().split():
     if word[0] == "<":
         pathlib.Path(word[1:]).read_bytes()
+    elif word[0] == "!":
+        pathlib.Path(os.environ["SPORE_CHECKPOINTS_FILE"]).with_name(word[1:]).touch()
     elif word[0] == "-":
         os.unlink(word[1:])
     else:
@@ -116,3 +119,11 @@ def test_the_agent_follows_the_checkpoints_that_the_user_selects(run: Run) -> No
     assert "resumed from net_2.pt" in said
     assert "warning" not in said
     assert run.kept("current") == ["net_3.pt"]
+
+
+def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) -> None:
+    run.attempt("ckpt_4.pt")
+    said = run.attempt(f"!{DECLINED} ckpt_1.pt")
+    assert "started over" not in said
+    assert "--resume-args" not in said
+    assert "ckpt_4.pt" in run.kept("protected")

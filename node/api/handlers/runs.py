@@ -238,10 +238,12 @@ class RunsHandler:
         await self.agent.watches.find(name, user).expect_command(Choice(files, checkpoint, depths), SCAN_SECONDS)
         return {}
 
-    async def run_read(self, name: str, user: int, saved: str | None = None, automatic: bool = False) -> RunRead:
+    async def run_read(
+        self, name: str, user: int, saved: str | None = None, automatic: bool = False, declined: bool = False
+    ) -> RunRead:
         """Say whether the command has resumed. `saved` is its first save, which the agent may not have listed yet."""
         watch = self.agent.watches.find(name, user)
-        verdict = await watch.judge_command([] if saved is None else [saved], automatic)
+        verdict = await watch.judge_command([] if saved is None else [saved], automatic, declined)
         return {
             "state": verdict.state,
             "checkpoint": verdict.checkpoint,

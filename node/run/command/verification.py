@@ -109,9 +109,11 @@ class Verification:
     def _ask_verdict(self) -> dict[str, Any]:
         """Return the agent's verdict. Uncertainty never becomes UNREAD, which may stop the command."""
         saved = self._first_save.path if self._first_save else None
+        has_declined = auto_resume.has_declined(self._command_files)
         is_automatic = auto_resume.is_resuming(self._command_files)
         try:
-            verdict = dict(_with_new_arguments(partial(self._ask, "run_read"), saved=saved, automatic=is_automatic))
+            ask = partial(self._ask, "run_read")
+            verdict = dict(_with_new_arguments(ask, saved=saved, automatic=is_automatic, declined=has_declined))
         except CommandError as error:
             return {"state": runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING}
         except TimeoutError:
@@ -147,16 +149,18 @@ class Verification:
 
         Such a command loses all its progress at each preemption, and its new saves may replace the restored checkpoint.
         """
+        self._events.write_about("not_resumed", self._checkpoint, saved=str(save.absolute))
+        self._stop_if_required()
+        if auto_resume.has_declined(self._command_files):  # it has told the user why
+            return
         restored = self._checkpoint.label
         self._say(
             f"warning: the command saved {save.label} without reading the restored {restored}, so it started over"
         )
         if self._options.arguments:
             self._say("check that --resume-args has the trainer's option to resume, and that --checkpoints fits it")
-        elif not auto_resume.has_declined(self._command_files):  # that has printed its own advice
+        else:
             self._say("pass the trainer's option to resume, as in --resume-args '--resume {path}'")
-        self._events.write_about("not_resumed", self._checkpoint, saved=str(save.absolute))
-        self._stop_if_required()
 
     def _stop_if_required(self) -> None:
         if self._options.required and self.stop is None:
