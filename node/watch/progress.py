@@ -21,7 +21,7 @@ from protocol.streams.resuming import Saved
 from protocol.streams.summary import Summary, shortened
 from storage.snapshots.listing import REWRITTEN_MAX, Listing
 
-FILES_MAX = 1_000  # of one checkpoint, among which the files to observe are chosen
+FILES_MAX = 1_000  # per checkpoint; the files to observe are chosen among them
 OBSERVED_MAX = 32  # files of each checkpoint that `spore run` has not named
 
 

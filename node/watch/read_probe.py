@@ -31,7 +31,7 @@ class Expectation:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What is known of a command's use of its checkpoint. `state` is one of those in `node.ipc.runs`."""
+    """Says whether a command has resumed. `state` is one of those in `node.ipc.runs`."""
 
     state: str
     checkpoint: str | None = None  # from which it has resumed

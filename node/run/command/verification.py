@@ -28,7 +28,7 @@ STOP_SECONDS = 30.0  # for a command to exit that did not resume
 
 
 class _Verdict(Enum):
-    """What is known of the command's use of its checkpoint."""
+    """The verdict that the user was told last."""
 
     PENDING = auto()
     SAVED_FIRST = auto()  # not final, because a script that trains several models may still read it
