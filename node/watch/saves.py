@@ -59,7 +59,7 @@ class Save:
 
     @property
     def series(self) -> str:
-        """What it has in common with the saves before and after it."""
+        """The key that it shares with the saves before and after it."""
         return pattern_of(min(self.paths)) if self.number or self.is_new_directory else self.folder
 
     @property
@@ -199,7 +199,7 @@ class SaveFinder:
         return names
 
     def _group_by_number(self, folder: str) -> dict[tuple[int, ...], list[str]]:
-        """Group the listed names of a directory. Of each series, only the last ones can be a predecessor's."""
+        """Group the listed names of a directory. Only the last names of each series can belong to a predecessor."""
         names = defaultdict(list)
         for series in self._names_by_pattern(folder).values():
             for name in series[-FILES_MAX:]:

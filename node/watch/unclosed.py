@@ -28,7 +28,7 @@ READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about 
 NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
 PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
 
-_data_directories: set[Path] = set()  # of this process, which has one outside tests
+_data_directories: set[Path] = set()  # a process has only one, except in tests
 
 
 def search_data_directory(data: Path) -> None:

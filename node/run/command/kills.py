@@ -35,7 +35,7 @@ SURVEY_SECONDS_MIN = 0.05  # between two readings of /proc
 PAUSE_SECONDS_MIN = 0.001  # between two readings of the events
 IDLE_FACTOR = 20  # either reading takes at most a twentieth of one core
 SURVEY_SECONDS_MAX = 10.0  # a file can be opened and mapped without any event
-EXCEPTION_CODES = (1, 101)  # of an uncaught exception in most languages, and of a panic in Rust
+EXCEPTION_CODES = (1, 101)  # most languages exit with 1 after an uncaught exception, and Rust with 101
 NO_STATE = (*SIDECARS, ".lock", ".pid")  # endings of files that stay open by design
 
 
