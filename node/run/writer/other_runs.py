@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from node.ingest.checkpoints.names import is_log_in_checkpoint, may_be_save
+from node.ingest.checkpoints.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
 from node.ipc.errors import CommandError
 from node.restore.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
 from node.run.agent.agent_link import AgentLink
@@ -22,6 +22,7 @@ from node.run.options import Options
 from node.watch.attempts import last_attempt
 from node.watch.checkpoint_globs import matches
 from node.watch.exclusions import included_below
+from node.watch.save_names import is_report
 from protocol.errors import Code
 from protocol.streams.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
 
@@ -51,7 +52,8 @@ class RunFiles:
         """Raise CommandError if a file is another run's. A deleted run with this name is another run too."""
         records = self._overlapping_records()
         for top, record in records.items():
-            is_own = record.run == self._options.name and record.deleted_ms >= self._deleted_ms
+            known_until_ms = record.deleted_ms or record.recorded_ns // 10**6  # an agent of 0.4.0 states no deletions
+            is_own = record.run == self._options.name and known_until_ms >= self._deleted_ms
             if is_own or record.is_released:
                 continue
             later = {each: other for each, other in records.items() if other.recorded_ns > record.recorded_ns}
@@ -115,6 +117,8 @@ class RunFiles:
             return True
         if name.endswith(STATELESS_ENDINGS) or name.startswith(STATELESS_NAMES) or is_log_in_checkpoint(name):
             return False
+        if (is_report(name) or mentions_data(name)) and not any(map(mentions_state, (*parents, name))):
+            return False  # results, which the command writes again
         return TRACKER_FOLDERS.isdisjoint((self._folder.name, *parents))
 
     def _overlapping_records(self) -> dict[Path, Provenance]:
