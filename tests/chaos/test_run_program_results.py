@@ -19,6 +19,7 @@ from tests.support.rented import KEEPERS, token_of
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.soak]
 ENDLESS = 10**9  # only the last attempt gets a length that it can reach, so a fast machine cannot finish early
 PAUSE_SECONDS = 0.1  # per step of a script
+NEW_TRIAL = (r"(warning: )?the trainer starts from step 0, and not from \S+: the Optuna trial differs.*",)
 
 
 class Ending(Enum):
@@ -43,7 +44,7 @@ CASES = {
     "openmm": Case(results.compare_openmm, 600),
     "gromacs": Case(results.compare_gromacs, 20_000, arguments=" -nt 1 -reprod -cpt 0.03"),
     "speechbrain": Case(results.compare_speechbrain, 3, is_worst_moment=results.speechbrain_is_saving),
-    "optuna": Case(results.compare_optuna, 2),
+    "optuna": Case(results.compare_optuna, 2, is_worst_moment=results.optuna_trial_has_saved, true_warnings=NEW_TRIAL),
 }
 
 
@@ -69,7 +70,7 @@ def interrupt(machine: ProgramMachine, case: Case, ending: Ending, durable: Dura
         return durable.step() > first + 1
 
     machine.until(has_progressed, "a later step is durable")
-    machine.until(lambda: case.is_worst_moment(machine.outputs), "the program saves")
+    machine.until(lambda: case.is_worst_moment(machine.outputs), "the worst moment comes")
     if ending is Ending.DESTRUCTION:
         machine.freeze()
         return durable.step()
@@ -96,6 +97,8 @@ def test_an_interrupted_program_gets_the_result_of_a_bare_run(fleet: LocalFleet,
                 first = machine.first_saved_step(line)
                 print(f"{name}: step {due} was due, and machine {number} first saved step {first}")
                 assert first >= due, machine.said()
+                if due and name != "optuna":  # a study continues with a new trial
+                    machine.heard(" resumed from ")
                 due = interrupt(machine, case, ending, durable, first)
                 false_warnings += machine.false_warnings(*case.true_warnings)
             length = max([due, *program.steps(machine.outputs)]) + case.last_steps

@@ -112,6 +112,12 @@ def optuna_trial_count(path: Path) -> int:
     return len(query_copy(path, "SELECT number FROM trials"))
 
 
+def optuna_trial_has_saved(outputs: Path) -> bool:
+    """Whether the newest checkpoint is that of an unfinished trial, which the next trial must not inherit."""
+    newest = max(outputs.glob("trial/*/trainer_state.json"), key=lambda path: path.stat().st_mtime)
+    return newest.parent.name == "checkpoint-10"
+
+
 def compare_optuna(outputs: Path, bare: Path, interruptions: int) -> None:
     """On any disk, Optuna abandons an interrupted trial. Each other trial must have exactly its own loss."""
     tables = "trials JOIN trial_params USING (trial_id) JOIN trial_values USING (trial_id)"

@@ -154,7 +154,7 @@ SELF_RESUMING = {
         "",
         ("state.chk",),
         program_results.openmm_step,
-        "spore run --name openmm --dir outputs -- python simulate.py",
+        "spore run --name openmm --dir outputs --checkpoints state.chk -- python simulate.py",
     ),
     "gromacs": Program(
         "GROMACS",
@@ -162,7 +162,8 @@ SELF_RESUMING = {
         "argon",
         ("md.cpt",),
         program_results.gromacs_step,
-        "spore run --name gmx --dir outputs -- gmx mdrun -s md.tpr -deffnm outputs/md -cpi outputs/md.cpt",
+        "spore run --name gmx --dir outputs --checkpoints md.cpt -- "
+        "gmx mdrun -s md.tpr -deffnm outputs/md -cpi outputs/md.cpt",
     ),
     "speechbrain": Program(
         "SpeechBrain",
@@ -170,7 +171,7 @@ SELF_RESUMING = {
         "",
         ("CKPT+*",),
         program_results.speechbrain_epoch,
-        "spore run --name speech --dir results -- python train.py",
+        "spore run --name speech --dir results --checkpoints 'CKPT+*' -- python train.py",
     ),
     "optuna": Program(
         "Optuna",
