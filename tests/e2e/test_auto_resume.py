@@ -17,7 +17,7 @@ from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
 
 SCENARIOS = (
     "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only final_metrics"
-    " early_stopping"
+    " early_stopping generators_of_ranks"
 )
 # Trains the models a and b in turn with a library of one line, and exports each. The pauses let `spore run` see that.
 TWO_MODELS = """
@@ -51,7 +51,8 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
     [
         pytest.param("directory_listing loader_workers sweep folds stages early_stopping changed_settings", id="short"),
         pytest.param(
-            "new_trial required_and_anyway again unseeded data_in_files wrappers schedules",
+            "new_trial required_and_anyway again unseeded data_in_files wrappers schedules open_steps own_saves"
+            " subclass forked_child given_tensors unseeded_split unchanged_torch",
             id="rest",
             marks=pytest.mark.soak,
         ),

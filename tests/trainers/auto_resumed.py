@@ -189,6 +189,21 @@ def two_ranks(call):
         assert attempt(train, ranks=2) == ([6], [0, 0])
 
 
+def generators_of_ranks(call):
+    def script(plan):
+        output, die = plan
+        torch.manual_seed(int(os.environ["RANK"]))
+        fit(f"out/{output}", die=die, devices=2, strategy="ddp")
+        Path(output + os.environ["RANK"]).write_text(str(torch.rand(4)))
+
+    def once(plan):
+        return begins(lambda: script(plan), ranks=2)
+
+    if call is fit:
+        assert list(map(once, [("a", None), ("b", 9), ("b", None)])) == [[0], [0], [8]]
+        assert Path("a0").read_text() == Path("b0").read_text() != Path("a1").read_text() == Path("b1").read_text()
+
+
 def weights_only(call):
     if call is train:
         assert begins(lambda: train(die=9, save_only_model=True)) == [0]

@@ -7,6 +7,7 @@ is the reference. A script reports its results with `see`. A scenario fails with
 import gc
 import json
 import os
+import pickle
 import shutil
 import signal
 import sys
@@ -25,6 +26,7 @@ import torch
 import torch._dynamo
 import transformers
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
@@ -284,6 +286,8 @@ def unseeded(call):
         torch.nn.init.zeros_(net.adapters[0].weight)
         torch.nn.init.trunc_normal_(net.adapters[1].weight, std=0.02)
         torch.nn.init.orthogonal_(net.adapters[2].weight)
+        net.normed = torch.nn.utils.parametrizations.weight_norm(torch.nn.Conv1d(16, 16, 3))
+        net.spectral = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(16, 16))
         net.adapters.bfloat16().float()  # as PEFT does
         call(net, datasets.Dataset.from_list(rows(3)).shuffle(0).with_format("torch"))
 
@@ -370,9 +374,98 @@ def schedules(call):
         ]
     for script in scripts:
         expected = agrees(script, {"term": 3}, {"term": 5}, {"term": 2}, repeated=None)
-        # That fit's last save precedes an epoch's validation, which Lightning omits when it resumes.
-        if script.args[0] != {"every_n_train_steps": 3}:
-            assert run(script).seen == expected.seen
+        assert run(script).seen == expected.seen
+
+
+def open_steps(call):
+    """Lightning saves by steps before the validation that is due."""
+    if call is fit:
+        agrees(partial(fit_variant, {"every_n_train_steps": 4}, plateau=True), {"kill": 9}, repeated=1)
+        agrees(partial(fit_variant, {"every_n_train_steps": 2}, val_check_interval=2), {"kill": 7}, repeated=1)
+        finished = partial(fit_variant, {"every_n_train_steps": 4}, max_steps=4)
+        assert "omits the validation" in agrees(finished, {}, repeated=None).said
+
+
+def own_saves(call):
+    """SIGTERM arrives in a step at which a callback saves, or at which an earlier training has saved."""
+
+    class Saving(Trainer):
+        def log(self, *positional):
+            super().log(*positional)
+            self.control.should_save |= self.state.global_step == 2
+
+    def script(**options):
+        one_model(train, epochs=1, logging_steps=1, save_total_limit=None, **options)
+        see(sorted(os.listdir("out")))
+
+    if call is train:
+        agrees(partial(script, kind=Saving), {"term": 2})
+        run(partial(script, rate=0.01), term=2)
+        assert run(partial(script, rate=0.01)).seen[-1] == [["checkpoint-2", "checkpoint-4"]]
+
+
+def subclass(call):
+    class Distilling(Trainer):
+        def __init__(self, alpha, bias, *positional, **named):
+            super().__init__(*positional, **named)
+            self.alpha = alpha
+            self.teacher = torch.nn.Linear(4, 4)
+            self.teacher.bias.data.fill_(bias)
+
+    def steps(alpha, bias):
+        return run(partial(one_model, train, epochs=1, kind=partial(Distilling, alpha, bias))).steps
+
+    if call is train:
+        assert [steps(1, 1), steps(1, 1), steps(2, 1), steps(2, 2)] == [4, 0, 4, 4]
+
+
+def forked_child(call):
+    class Forking(Trainer):
+        def log(self, *_):
+            child = os.fork() or os._exit(signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
+            assert os.waitpid(child, 0)[1] == 0
+
+    if call is train:
+        run(partial(one_model, train, epochs=1, kind=Forking))
+
+
+def given_tensors(call):
+    """A tensor is not random just because the generator has advanced before it."""
+
+    def script(scale):
+        net = Net()
+        torch.randperm(9)
+        net.loss = torch.nn.CrossEntropyLoss(torch.tensor([1.0, scale, 7]))
+        call(net, rows(3), epochs=1)
+
+    assert [run(partial(script, scale)).steps for scale in (2, 2, 50)] == [4, 0, 4]
+
+
+def unseeded_split(call):
+    def script(**options):
+        call(Net(), torch.utils.data.random_split(rows(3), [4, 12], **options)[0], epochs=1)
+
+    assert not run(partial(script, generator=torch.Generator().manual_seed(1))).said
+    assert "random_split has no seed" in run(script).said
+
+
+def unchanged_torch(call):
+    def initialize(x):
+        return x + torch.empty_like(x).normal_()
+
+    def script():
+        torch.manual_seed(0)
+        see(pickle.loads(pickle.dumps(torch.Tensor.normal_))(torch.ones(2)).tolist())
+        see(make_fx(initialize)(torch.ones(3)).code)
+        see(torch.compile(initialize, backend="eager", fullgraph=True)(torch.ones(3)).tolist())
+        data = torch.utils.data.Subset(rows(3), range(4))
+        data.buffer = torch.ones(2, dtype=torch.float64)
+        data.view = torch.arange(2.0).expand(2**40, 2)
+        call(Net(), data, epochs=1)
+        data.buffer.resize_(100)
+
+    if call is train:
+        agrees(script)
 
 
 gc.freeze()  # or each fork's collections would copy the libraries' memory

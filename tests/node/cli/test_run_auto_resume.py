@@ -9,6 +9,7 @@ import subprocess
 import sys
 import zipfile
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,10 +17,19 @@ import pytest
 
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.environment import CommandFiles
-from node.run.checkpoint.injected.spore_auto_resume import data, labels, records, resumption
-from node.run.checkpoint.injected.spore_auto_resume.choice import Limit
+from node.run.checkpoint.injected.spore_auto_resume import (
+    data,
+    description,
+    identity,
+    labels,
+    records,
+    resumption,
+    weights,
+)
+from node.run.checkpoint.injected.spore_auto_resume.choice import Limit, choose
 from node.run.checkpoint.injected.spore_auto_resume.identity import Identity, identify
 from node.run.checkpoint.injected.spore_auto_resume.ranks import Ranks
+from node.run.checkpoint.injected.spore_auto_resume.stoppers import Stoppers
 from tests.support.folders import write_folder
 
 
@@ -175,6 +185,91 @@ def test_a_dataset_is_known_by_its_files_content_and_no_stream_is_consumed(tmp_p
     assert list(stream) == [0, 1, 2]
 
 
+def test_a_large_attribute_hides_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(data, "VALUES_MAX", 1000)
+    rows = [{"text": "a b"}] * 1000
+    assert len({data.digest_of(SimpleNamespace(dataset=rows, indices=[fold])) for fold in (1, 2)}) == 2
+
+
+def test_cached_features_and_appended_text_are_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(data, "BYTES_MAX", 100)
+    assert data.digest_of("a b " * 100) != data.digest_of("a b " * 101)
+    assert len({data.digest_of(SimpleNamespace(cached_features=[each])) for each in (1, 2)}) == 2
+
+
+def test_the_order_of_files_counts_only_in_a_split() -> None:
+    subset = type("Subset", (SimpleNamespace,), {"__module__": "torch.utils.data"})
+    orders = (["a.png", "b.png"], ["b.png", "a.png"])
+    assert len(set(map(data.digest_of, orders))) == 1
+    assert len({data.digest_of(subset(dataset=each, indices=[0])) for each in orders}) == 2
+
+
+@pytest.mark.parametrize(("name", "is_same"), [("train.cache", True), ("other.cache", False)])
+def test_a_cache_beside_its_source_is_not_data(tmp_path: Path, name: str, is_same: bool) -> None:
+    (tmp_path / "train.txt").write_text("1")
+    before = data.digest_of(tmp_path)
+    (tmp_path / name).write_text("2")
+    assert (data.digest_of(tmp_path) == before) is is_same
+
+
+@pytest.mark.parametrize(("kind", "items"), [(dict, {"a": 1}), (list, ["a.png"]), (tuple, ["a.png"])])
+def test_a_digest_runs_no_code_of_a_container(kind: type, items: object) -> None:
+    lazy = type("Lazy", (kind,), dict.fromkeys(["__getitem__", "__iter__", "__len__", "items"]))
+    assert data.digest_of(lazy(items)) == data.digest_of(kind(items))
+
+
+def test_only_a_sample_of_a_large_dictionary_is_examined(monkeypatch: pytest.MonkeyPatch) -> None:
+    examined = []
+    monkeypatch.setattr(data, "ascii", lambda key: examined.append(key) or key, raising=False)
+    data.digest_of({f"k{each}": 0 for each in range(3 * data.ITEMS_MAX)})
+    assert len(examined) == data.ITEMS_MAX
+
+
+def test_a_draw_with_other_signs_is_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(weights, "sample", lambda *_: [1.0] * 32)
+    monkeypatch.setattr(weights, "_rounding_error", lambda _: 0)
+    monkeypatch.setitem(weights._draws, 32, [SimpleNamespace(signs=0xFFFF)])
+    assert weights.draw_of(SimpleNamespace(numel=lambda: 32, is_floating_point=lambda: True)) is None
+
+
+@pytest.mark.parametrize("count", ["wait", "strikes", "epochs_since_best", "early_stopping_patience_counter"])
+def test_only_the_count_of_bad_evaluations_ends_patience(count: str) -> None:
+    callback = SimpleNamespace(patience=3, best_step=0, step_count=0, **{count: 0})
+    stoppers = Stoppers([callback])
+    callback.best_step = callback.step_count = 100
+    assert not stoppers.have_lost_patience()
+    setattr(callback, count, 3)
+    assert stoppers.have_lost_patience()
+
+
+class Options:
+    def __init__(self, **values: int) -> None:
+        vars(self).update(values)
+
+
+@pytest.mark.parametrize("kind", [dict, Options, partial(partial, max)])
+@pytest.mark.parametrize("name", ["alpha", "n_steps", "diffusion.steps", "clip_seconds", "hidden_nodes"])
+def test_a_nested_setting_is_described(kind: type, name: str) -> None:
+    assert len({description.text(kind(**{name: each})) for each in (1, 1, 2)}) == 2
+
+
+def test_a_number_of_steps_that_is_the_limit_may_change() -> None:
+    described = []
+    for steps in (10, 20):
+        token = identity.step_limit.set(steps)
+        described.append(description.settings({"num_steps": steps}))
+        identity.step_limit.reset(token)
+    assert described[0] == described[1]
+
+
+@pytest.mark.parametrize(("detail", "resumes"), [("beta", False), (description.LIMIT, True)])
+def test_another_number_with_another_setting_is_another_training(detail: str, resumes: bool) -> None:
+    saved = labels.Label(essentials={"rate": "1"}, details={description.NUMBER: "1", detail: "1"})
+    call = replace(saved, details=dict.fromkeys(saved.details, "5"))
+    verdict = choose(call, Limit(20, math.inf), [labels.Checkpoint("last.ckpt", saved)])
+    assert (not verdict.objections) is resumes
+
+
 AGENT = b"""
 class BaseAlgorithm:
     num_timesteps, _total_timesteps = 4, 10
@@ -199,15 +294,21 @@ def test_an_agent_keeps_its_count_only_if_spore_passed_its_file(tmp_path: Path, 
         ("logs/version_0", "logs/version_12", True),
         ("exp3", "exp4", True),
         ("job-3f9a1c77", "job-77b0e2aa", True),
+        ("exp", "exp2", True),
+        pytest.param("Nov30_23-06-43", f"Dec01_01-02-03_{os.uname().nodename}", True, id="tensorboard"),
+        ("2026.01.02", "2026.02.03", True),
+        ("beta_0.1", "beta_0.5", False),
+        ("1e-05", "2e-05", False),
         ("fold_1", "fold_2", False),
         ("2026-01-02/model_0", "2026-01-02/model_1", False),
         ("german", "french", False),
     ],
 )
 def test_only_dates_and_counters_of_a_directory_may_change(
-    attempts: Attempts, one: str, other: str, is_same: bool
+    attempts: Attempts, tmp_path: Path, one: str, other: str, is_same: bool
 ) -> None:
-    assert (attempts.identity(one).model == attempts.identity(other).model) is is_same
+    first, second = (identity.output_names(str(tmp_path / each))[1] for each in (one, other))
+    assert (first == second) is is_same
 
 
 def test_the_variables_of_the_enclosing_loops_identify_a_model(attempts: Attempts) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from .description import LIMIT, differences, essential_differences
+from .description import LIMIT, NUMBER, differences, essential_differences
 from .labels import Checkpoint, Label
 
 
@@ -60,7 +60,9 @@ def _doubts(saved: Label, call: Label, limit: Limit, matching: list[Label]) -> l
     if any(each.has_twin and each.details == call.details for each in (call, *matching)):
         return ["the command makes several calls that spore cannot tell apart; give each its own directory"]
     has_siblings = any(each.has_sibling for each in (call, *matching))
-    if changes and (has_siblings or limit.is_reached(saved)):
+    changed = {name for name, value in call.details.items() if saved.details.get(name, value) != value}
+    is_numbered_variant = changed - {LIMIT} > {NUMBER}  # the number may be the value of the other detail
+    if changes and (has_siblings or is_numbered_variant or limit.is_reached(saved)):
         return changes
     if saved.reruns == call.reruns:
         return []

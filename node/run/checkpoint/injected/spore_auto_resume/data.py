@@ -7,9 +7,10 @@ Small datasets are hashed in full, and large ones by their sizes and evenly spac
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import re
-from collections import UserDict
+from collections import Counter, UserDict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,10 +21,11 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 from .attempt import run_directories
-from .identity import is_incidental, is_users, portable
+from .identity import is_incidental, is_limit, is_users, portable
 
 # Together these limits keep a digest within a few seconds. Beyond half of VALUES_MAX, all samples are small.
 VALUES_MAX = 1_000_000
+LARGE_PARTS_MAX = 3  # at each depth that do not count, so that the labels or indices after them are hashed too
 ITEMS_MAX = 20_000  # of one list or table
 ITEMS_MIN = 16
 BYTES_MAX = 16 << 20  # of one array, table or file
@@ -53,6 +55,8 @@ class _Digest:
     def __init__(self) -> None:
         self.hash = sha256()
         self._values = 0
+        self._large_parts: Counter[int] = Counter()  # by depth
+        self._is_split = False  # by position, so the order of files decides which of them are used
         self._paths: set[str] = set()
         self._ancestors: set[int] = set()
 
@@ -62,13 +66,18 @@ class _Digest:
         if value is None or isinstance(value, (int, float, range)):
             self.hash.update(f"{value},".encode())
         elif isinstance(value, bytes):
-            self._values += len(value[:BYTES_MAX]) // BYTES_PER_VALUE
-            self.hash.update(value[:BYTES_MAX] + b",")
+            sample = value[:: len(value) // BYTES_MAX + 1]
+            self._values += len(sample) // BYTES_PER_VALUE
+            self.hash.update(b"%d:%b" % (len(value), sample))
         elif depth < DEPTH_MAX and self._values < VALUES_MAX and id(value) not in self._ancestors:
+            before = self._values
             self._ancestors.add(id(value))
             for part in self._parts(value):
                 self.add(part, depth + 1)
             self._ancestors.remove(id(value))
+            if self._values - before > VALUES_MAX // 4 and self._large_parts[depth] < LARGE_PARTS_MAX:
+                self._large_parts[depth] += 1
+                self._values = before
 
     def _positions(self, length: int, wanted: int = ITEMS_MAX) -> range:
         count = max(wanted, ITEMS_MIN) if self._values < VALUES_MAX // 2 else ITEMS_MIN
@@ -82,23 +91,31 @@ class _Digest:
         if isinstance(value, (list, tuple)):
             return self._list_parts(value)
         if isinstance(value, (dict, UserDict)):
-            is_settings = hasattr(value, "__dict__")  # such as Lightning's `hparams`
-            items = _relevant(value) if is_settings else value
-            pairs = [(ascii(key).encode() if str(key).isidentifier() else key, items[key]) for key in items]
-            return [sorted(pairs, key=lambda pair: repr(pair[0]))]  # a field's name is not a file's
+            return self._dict_parts(value.data if isinstance(value, UserDict) else value)
         if isinstance(value, (FunctionType, MethodType, partial)):
             return _references(value)
         return self._object_parts(value)
 
+    def _dict_parts(self, mapping: dict[Any, Any]) -> Sequence[object]:
+        items = dict(dict.items(mapping))  # a subclass may load an item when it is read
+        if hasattr(mapping, "__dict__"):  # such as Lightning's `hparams`
+            items = _relevant(items)
+        keys = sorted(items, key=repr)
+        parts: list[object] = [len(keys)]
+        for key in keys[:: self._positions(len(keys)).step]:
+            parts += [ascii(key).encode() if str(key).isidentifier() else key, items[key]]  # a field is not a file
+        return parts
+
     def _list_parts(self, items: Sequence[Any]) -> Sequence[object]:
-        stored = list.__getitem__ if isinstance(items, list) else tuple.__getitem__
-        length = list.__len__(items) if isinstance(items, list) else len(items)
-        chosen = [stored(items, position) for position in self._positions(length)]  # type: ignore[call-overload]
+        kind: Any = list if isinstance(items, list) else tuple  # and not a subclass, whose code must not run
+        length = kind.__len__(items)
+        chosen = [kind.__getitem__(items, position) for position in self._positions(length)]
         if set(map(type, chosen)) <= {int, float}:
             self._values += len(chosen) // ITEMS_MIN
             return [length, repr(chosen).encode()]
-        if all(isinstance(each, (str, PurePath)) and os.path.splitext(each)[1][1:].isalnum() for each in chosen):
-            names = sorted(map(str, items))  # each disk lists a directory in another order
+        are_files = (isinstance(each, (str, PurePath)) and os.path.splitext(each)[1][1:].isalnum() for each in chosen)
+        if not self._is_split and all(are_files):
+            names = sorted(map(str, kind.__iter__(items)))  # each disk lists a directory in another order
             chosen = [names[position] for position in self._positions(length)]
         return [length, *chosen]
 
@@ -110,7 +127,10 @@ class _Digest:
                 if os.path.isfile(text) and not text.endswith((".log", ".lock", ".pyc")):
                     return self._file_parts(text)
                 if _is_data_directory(Path(text).resolve()):
-                    return [[Path(text, name) for name in sorted(os.listdir(text)) if not name.startswith((".", "_"))]]
+                    names = {name for name in os.listdir(text) if not name.startswith((".", "_"))}
+                    sources = [name for name in names if not name.endswith(".cache")]
+                    names -= {f"{stem}.cache" for name in sources for stem in (name, os.path.splitext(name)[0])}
+                    return [[Path(text, name) for name in sorted(names)]]
         return [ascii(portable(text) if text.startswith("/") else text).encode()]
 
     def _file_parts(self, path: str) -> Sequence[object]:
@@ -121,14 +141,13 @@ class _Digest:
 
     def _array_parts(self, array: Any) -> Sequence[object]:
         """Sample a NumPy array or a tensor in blocks, because it may be a mapped file."""
-        is_tensor = hasattr(array, "detach")
-        flat = array.detach().reshape(-1) if is_tensor else array.flat
+        size = math.prod(array.shape)
         width = BLOCK_BYTES // 8
         parts: list[object] = [tuple(array.shape)]
-        for position in self._positions(len(flat) // width + 1, BYTES_MAX // BLOCK_BYTES):
-            block = flat[position * width : (position + 1) * width]
-            if is_tensor:
-                block = block.cpu().real.double().numpy()
+        for position in self._positions(size // width + 1, BYTES_MAX // BLOCK_BYTES):
+            start = position * width
+            end = min(start + width, size)
+            block = _tensor_block(array.detach(), start, end) if hasattr(array, "detach") else array.flat[start:end]
             parts.append(block.tolist() if block.dtype.hasobject else block.tobytes())
         return parts
 
@@ -146,6 +165,7 @@ class _Digest:
     def _object_parts(self, value: Any) -> Sequence[object]:
         classes = type(value).__mro__
         names = {f"{each.__module__.partition('.')[0]}.{each.__name__}" for each in classes}
+        self._is_split |= "torch.Subset" in names
         if "torch.Tensor" in names and "sparse" in str(value.layout):
             return [value.to_sparse_coo().coalesce().values()]
         if names & {"torch.Tensor", "numpy.ndarray", "numpy.generic"}:
@@ -169,6 +189,16 @@ class _Digest:
         return [_relevant(attributes), *filter(inspect.isfunction, readers)]
 
 
+def _tensor_block(tensor: Any, start: int, end: int) -> Any:
+    """Copy some values. `reshape` would copy a whole view, and `numpy` would forbid the script to resize the tensor."""
+    torch = import_module("torch")
+    if tensor.is_contiguous():
+        block = tensor.view(-1)[start:end]
+    else:
+        block = tensor.take(torch.arange(start, end, device=tensor.device))
+    return block.real.to("cpu", torch.float64, copy=True).numpy()
+
+
 def _is_data_directory(path: Path) -> bool:
     """Whether a path is a directory that has neither the project nor its results, which change with each attempt."""
     outputs = run_directories()
@@ -181,8 +211,8 @@ def _relevant(attributes: Any) -> dict[str, object]:
     relevant = {}
     for name, value in attributes.items():
         is_setting = value is None or isinstance(value, (int, float, str, PurePath))
-        is_state = re.search(r"cache|batch_size|^_epoch$|^__", str(name))
-        if not (is_state or (is_setting and is_incidental(str(name)))):
+        is_state = re.search(r"batch_size|^_epoch$|^__", str(name))
+        if not (is_state or (is_setting and (is_incidental(str(name)) or is_limit(name, value)))):
             relevant[name] = value
     return relevant
 

@@ -9,11 +9,12 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import Any
 
 from . import data, identity, weights
-from .attempt import run_name
-from .identity import digest, is_incidental, portable
+from .attempt import run_name, say
+from .identity import digest, is_incidental, is_limit, portable
 from .labels import Label
 
 WEIGHT_VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
@@ -28,6 +29,11 @@ _WRAPPER = re.compile(r"_orig_mod\.|_(fsdp|checkpoint)_wrapped_module\.")
 
 def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
     """Describe the call that is on the stack, which trains a torch module with the code of `helpers`."""
+    if max(weights.split_seeds, default=0) >= weights.CHOSEN_SEED_MAX:
+        say(
+            "warning: random_split has no seed, so a training on its result cannot resume; call torch.manual_seed first"
+        )
+    weights.split_seeds.clear()
     frames = list(identity.callers())
     tensors = {_WRAPPER.sub("", name): each for name, each in model.named_parameters()}
     modules = [each for each in model.modules() if type(each).__name__ != "OptimizedModule"]
@@ -53,7 +59,7 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
     }
     return Label(
         essentials={name: f"#{digest(value)}" for name, value in essentials.items()},
-        weights=list(map(_describe_tensor, [*tensors.values(), *_saved_buffers(modules)])),
+        weights=initial_weights(model),
         details={name: f"#{digest(value)}" for name, value in details.items()},
     )
 
@@ -70,13 +76,21 @@ def _constructor_arguments(module: Any) -> dict[str, str]:
     return settings({name: value for name, value in given.items() if isinstance(value, float) or "head" in name})
 
 
-def _saved_buffers(modules: list[Any]) -> list[Any]:
-    """Return the buffers that a checkpoint would override, such as the weights of classes."""
-    buffers = []
-    for module in modules:
-        unsaved = module._non_persistent_buffers_set
-        buffers += [each for name, each in module.named_buffers(recurse=False) if name not in unsaved]
-    return buffers
+def initial_weights(model: Any) -> list[str]:
+    """Describe the parameters, and the buffers that a checkpoint would override, such as the weights of classes.
+
+    The norms in torch/nn/utils/parametrizations.py compute some tensors from a weight, which then stands for them.
+    """
+    parameters = dict(model.named_parameters())
+    tensors = []
+    for name, tensor in parameters.items():
+        source = parameters.get(name.replace(".original0", ".original1").replace("weight_g", "weight_v"), tensor)
+        is_derived = source is not tensor and weights.draw_of(source) and tensor.norm().isclose(source.norm(), 0.01)
+        tensors.append(source if is_derived else tensor)
+    for module in model.modules():
+        omitted = ("_u", "_v") if type(module).__name__ == "_SpectralNorm" else module._non_persistent_buffers_set
+        tensors += [each for name, each in module.named_buffers(recurse=False) if name not in omitted]
+    return list(map(_describe_tensor, tensors))
 
 
 def _describe_tensor(tensor: Any) -> str:
@@ -110,17 +124,22 @@ def _command_line() -> list[str]:
     for word in sys.argv[1:]:
         if word.startswith("--") or "=" in word:
             option = word.partition("=")[0]
-        if not is_incidental(option):
+        if not (is_incidental(option) or is_limit(option, word.rpartition("=")[2])):
             words += map(portable, word.split("="))
         if not word.startswith("--") or "=" in word:
             option = ""
     return [os.path.basename(sys.argv[0]), *words]
 
 
+def is_users_class(kind: type) -> bool:
+    """Whether a class is neither installed nor part of Python."""
+    return identity.is_users(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
+
+
 def _source(kind: type) -> str:
     """Return the source code of a class of the user's."""
     with suppress(Exception):
-        if identity.is_users(inspect.getfile(kind)):
+        if is_users_class(kind):
             return inspect.getsource(kind)
     return ""
 
@@ -133,7 +152,20 @@ def scalars(owner: object) -> dict[str, Any]:
 
 def settings(values: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
     """Describe the settings that are not incidental."""
-    return {f"{prefix}{name}": text(value) for name, value in values.items() if not is_incidental(str(name))}
+    return {f"{prefix}{name}": text(value) for name, value in _relevant(values).items()}
+
+
+def _relevant(values: Mapping[Any, Any]) -> dict[Any, Any]:
+    kept = {name: values[name] for name in values if not is_incidental(str(name))}
+    return {name: LIMIT if is_limit(name, value) else value for name, value in kept.items()}
+
+
+def _is_configuration(kind: type) -> bool:
+    """Whether the attributes of a class's objects are settings. Those of models and datasets are not."""
+    if hasattr(kind, "__dataclass_fields__") or kind.__name__.endswith("Namespace"):
+        return True
+    has_state = hasattr(kind, "state_dict") or hasattr(kind, "__getitem__")
+    return not has_state and (is_users_class(kind) or kind.__name__.endswith("Config"))
 
 
 def text(value: object) -> str:
@@ -149,11 +181,15 @@ def _plain(value: Any, depth: int = 0) -> object:
         return portable(str(value))
     if value is None or isinstance(value, (int, float)) or getattr(type(value), "ndim", None):
         return f"{value:.12g}" if isinstance(value, float) else str(value)
-    if hasattr(type(value), "__dataclass_fields__") or type(value).__name__.endswith("Namespace"):
-        value = getattr(value, "__dict__", {})
+    if isinstance(value, partial):
+        value = [value.func, value.args, value.keywords]
+    elif _is_configuration(type(value)):
+        attributes = {**scalars(type(value)), **getattr(value, "__dict__", {}), "class": type(value)}
+        declared = getattr(type(value), "__dataclass_fields__", ())  # such as Hydra's `_target_`
+        value = {name: each for name, each in attributes.items() if name in declared or not name.startswith("_")}
     if depth < identity.DEPTH_MAX and isinstance(value, Mapping):
-        return sorted(f"{key}={_plain(value[key], depth + 1)}" for key in value if not is_incidental(str(key)))
-    if depth < identity.DEPTH_MAX and isinstance(value, (list, tuple, set)):
+        return sorted(f"{key}={_plain(each, depth + 1)}" for key, each in _relevant(value).items())
+    if depth < identity.DEPTH_MAX and (isinstance(value, (list, tuple, set)) or type(value).__name__ == "ListConfig"):
         items = [str(_plain(each, depth + 1)) for each in value]
         return sorted(items) if isinstance(value, set) else items
     return value.__name__ if inspect.isclass(value) or inspect.isroutine(value) else type(value).__name__

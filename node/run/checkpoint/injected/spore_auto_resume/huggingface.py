@@ -14,7 +14,7 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from functools import partial, wraps
@@ -24,7 +24,7 @@ from typing import Any
 from . import data, description, identity, workers
 from .attempt import say, warn_unsupported
 from .choice import Limit
-from .labels import KEY
+from .labels import KEY, Label
 from .ranks import Ranks, meet
 from .resumption import Call, Resumption, begin
 from .stoppers import Stoppers
@@ -74,6 +74,13 @@ def patch(module: Any) -> None:
             callback.restore_signal()
 
     module.Trainer.train = train
+    os.register_at_fork(after_in_child=_drop_inherited_handler)
+
+
+def _drop_inherited_handler() -> None:
+    """Let SIGTERM end a forked process. A Python handler would not run while that process is busy in C code."""
+    if isinstance(getattr(signal.getsignal(signal.SIGTERM), "__self__", None), _Callback):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 @contextmanager
@@ -82,7 +89,7 @@ def _intercepted(module: Any, trainer: Any, callback: _Callback) -> Iterator[Non
     is_version_5 = hasattr(trainer, "_run_epoch")
     wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
         (trainer, "_run_epoch" if is_version_5 else "get_batch_samples", callback.unless_complete),
-        (trainer, "_maybe_log_save_evaluate", callback.note_loss),
+        (trainer, "_maybe_log_save_evaluate", callback.log_and_save),
         (trainer, "_save_checkpoint", callback.save),
         (trainer, "_push_from_checkpoint", callback.unless_extra),
         (trainer, "_rotate_checkpoints", callback.rotate),  # version 4
@@ -121,7 +128,9 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     model = trainer.model
     dataset = trainer.train_dataset
     loss = getattr(trainer, "loss", None)  # of Sentence Transformers
+    identity.step_limit.set(args.max_steps)
     label = description.describe(model, args.output_dir, [trainer, trainer.data_collator, loss])
+    _describe_additions(trainer, label)
     arguments = {name: getattr(args, name, None) for name in args.__dataclass_fields__}
     for name, value in description.settings(arguments).items():
         (label.essentials if _OVERRIDDEN.search(name) else label.details)[name] = value
@@ -148,6 +157,23 @@ def _describe(trainer: Any, script_choice: object) -> Call:
     old_identity = identity.identify(LIBRARY, model, args.output_dir, old_settings)
     limit = Limit(args.max_steps, math.inf) if args.max_steps > 0 else Limit(math.inf, args.num_train_epochs)
     return Call(args.output_dir, label, limit, old_identity, script_choice, _own_resume_logic(trainer))
+
+
+def _describe_additions(trainer: Any, label: Label) -> None:
+    """Add a subclass's other models, such as a teacher, and the attributes that only the user's subclass uses."""
+    own = _names_in(filter(description.is_users_class, type(trainer).__mro__))
+    for name in sorted(vars(trainer).keys() - _names_in([import_module(LIBRARY).Trainer])):
+        value = vars(trainer)[name]
+        if isinstance(value, import_module("torch").nn.Module):
+            label.weights.extend(description.initial_weights(value))
+            value = description.scalars(value)
+        if name in own:
+            label.details.update(description.settings({name: value}, "the trainer's "))
+
+
+def _names_in(classes: Iterable[type]) -> set[str]:
+    methods = [inspect.unwrap(each) for kind in classes for each in vars(kind).values() if inspect.isfunction(each)]
+    return {name for method in methods for name in method.__code__.co_names}
 
 
 def _deepspeed_optimization(args: Any) -> list[object]:
@@ -183,12 +209,11 @@ class _Callback:
         self.resumption = resumption
         self._ranks = ranks
         self._trainer = trainer
-        self._pid = os.getpid()
         self._handles_signal = self._is_signalled = self._script_handles_signal = False
         self._loaded = resumption.checkpoint.label if resumption.checkpoint else resumption.label
         self._stoppers = Stoppers(trainer.callback_handler.callbacks)
         self._is_extra = False  # the next save is not on the script's schedule
-        self._saved_step = 0
+        self._has_epoch_ended = False
         self._unlogged_loss: Any = 0.0
         self._earlier_loss: float | None = None  # the sum over the steps of earlier attempts, if it is known
 
@@ -212,10 +237,32 @@ class _Callback:
         self.resumption.delete_extra_saves()
         return self.unless_extra(original, *positional, **named)
 
-    def note_loss(self, original: Any, tr_loss: Any, *positional: Any, **named: Any) -> Any:
-        """Keep the tensor in which the trainer sums the losses since its last log entry."""
-        self._unlogged_loss = tr_loss
-        return None if self._is_complete() else original(tr_loss, *positional, **named)
+    def log_and_save(self, original: Any, tr_loss: Any, *positional: Any, **named: Any) -> Any:
+        """Log, evaluate and save as scheduled. Only after that is it certain that a save for SIGTERM is extra."""
+        self._unlogged_loss = tr_loss  # the sum since the last log entry
+        if self._is_complete():
+            return None
+        result = original(tr_loss, *positional, **named)
+        if self._needs_extra_save():
+            vars(self._trainer.control).update(should_save=True, should_log=False, should_evaluate=False)
+            self._is_extra = True
+            original(tr_loss, *positional, **named)
+            self._is_extra = False
+        return result
+
+    def _needs_extra_save(self) -> bool:
+        """Whether to save for SIGTERM now. An epoch's last step waits for the epoch's own evaluation and save.
+
+        An extra save is deleted later, so it never replaces a whole checkpoint.
+        """
+        args = self._trainer.args
+        state = self._trainer.state
+        control = self._trainer.control
+        is_last_step = float(state.epoch).is_integer() or control.should_training_stop or control.should_epoch_stop
+        if (is_last_step and not self._has_epoch_ended) or not self._must_stop(args):
+            return False
+        last_file = os.path.join(args.output_dir, f"checkpoint-{state.global_step}", "trainer_state.json")
+        return not self._ranks.any(os.path.exists(last_file), args.device)
 
     def save(self, original: Any, *positional: Any, **named: Any) -> Any:
         """Save a checkpoint with the call's label."""
@@ -274,26 +321,18 @@ class _Callback:
             self._handles_signal = True
 
     def _on_signal(self, _number: int, _frame: object) -> None:
-        """Note a SIGTERM, so that the trainer saves after this step. A forked worker dies of it at once."""
+        """Note a SIGTERM, so that the trainer saves after this step."""
         self._is_signalled = True
-        if os.getpid() != self._pid:  # a forked worker has inherited the handler
-            self.restore_signal()
 
     def _must_stop(self, args: Any) -> bool:
         """Whether any rank has got SIGTERM. All ranks must ask together, so that they save at the same step."""
         return self._handles_signal and self._ranks.any(self._is_signalled, args.device)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """After SIGTERM, save now. An epoch's last step waits for the evaluation, which a resumed trainer omits."""
-        if not (float(state.epoch).is_integer() or control.should_training_stop):
-            self.on_epoch_end(args, state, control)
+        self._has_epoch_ended = False
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """After SIGTERM, make the trainer save now, whatever its schedule is."""
-        may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
-        self._is_extra = self._must_stop(args) and not may_save and state.global_step != self._saved_step
-        if self._is_extra:
-            control.should_save = True
+        self._has_epoch_ended = True
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Once the save after SIGTERM is complete, deliver the signal, which ends the process.
@@ -301,7 +340,6 @@ class _Callback:
         The signal was delayed only for this save. A script that went on would train on a machine that is about to be
         lost.
         """
-        self._saved_step = state.global_step
         if self._must_stop(args):  # this also waits until all ranks have written their files
             if self._ranks.rank == 0:
                 say(f"the trainer saved step {state.global_step} after SIGTERM")

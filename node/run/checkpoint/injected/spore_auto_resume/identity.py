@@ -9,13 +9,14 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from .attempt import run_directories, run_name
+from .attempt import run_directories, run_directory_of, run_name
 
 # The bounds of a setting. A larger value is data and not configuration.
 DEPTH_MAX = 4
@@ -29,14 +30,20 @@ _VARYING = re.compile(
 _NUMBER = re.compile(r"((?:seed|fold|split|stage|phase|round|task|trial|model)[-_=]?[0-9]+)|[0-9]+")
 # The names of settings for the length, the reports and the hardware of a training.
 _INCIDENTAL = re.compile(
-    r"(?<![a-z])(?:(?:max|num|n|total|train)[-_](?:steps|epochs?)|logs?[-_](?:dir|every|level|on|interval|freq)|logging"
+    r"(?<![a-z])(?:(?:max|total|train)[-_](?:steps|epochs?)|n(?:um)?[-_](?:epochs?|nodes)"
+    r"|logs?[-_](?:dir|every|level|on|interval|freq)|logging"
     r"|logger|logdir|report|verbose|quiet|tqdm|progress|wandb|hub|save|(?:out|output|root|work|run|ckpt)[-_]?(?:dir|path)"
-    r"|(?:run|exp|experiment|job)[-_](?:name|id)|resume|cache|workers|proc|pin[-_]memory|prefetch|devices|gpus?|nodes"
+    r"|(?:run|exp|experiment|job)[-_](?:name|id)|resume|cache|workers|proc|pin[-_]memory|prefetch|devices|gpus?"
     r"|accelerator|(?:local|global)[-_]rank|world[-_]size|fused|foreach|ddp|host|port|pid|timestamp|start[-_]time"
-    r"|pause|sleep|seconds"
-    r"|transformers_version|peft_version|name_or_path)(?![a-z])|(?:^|--|\.)(?:steps|epochs|device|training|out|output)$",
+    r"|pause|sleep"
+    r"|transformers_version|peft_version|name_or_path)(?![a-z])|(?:^|--|\.)(?:nodes|epochs|device|training|out|output)$",
     re.IGNORECASE,
 )
+_STEPS = re.compile(r"(?:^|--|\.|(?<![a-z])n(?:um)?[-_])steps$", re.IGNORECASE)
+_DECIMAL = re.compile(r"(?<![0-9.])[0-9](?:(?:\.[0-9]+)?e-[0-9]{1,2}|\.[0-9]+)(?![0-9a-f.])")
+_MONTH = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)"
+
+step_limit: ContextVar[object] = ContextVar("step_limit", default=None)  # of the call that is being described
 
 
 @dataclass(frozen=True)
@@ -50,7 +57,8 @@ class Identity:
 def identify(library: str, model: Any, output: str, settings: Mapping[str, Any]) -> Identity:
     """Describe the call that is on the stack exactly as 0.4.0 did. It trains `model`, and saves below `output`."""
     frames = list(callers())
-    output, numberless_output = output_names(output)
+    output = _without_varying(str(Path(output).resolve()))
+    numberless_output = _NUMBER.sub(lambda found: found[1] or "#", output)
     fixed = [run_name(), library, type(model).__name__, _parameters(model), numberless_output, loops(frames)]
     command = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
     changeable = [output, lines(frames), [_simplified(word) for word in command], _simplified(settings)]
@@ -59,8 +67,13 @@ def identify(library: str, model: Any, output: str, settings: Mapping[str, Any])
 
 def output_names(output: str) -> tuple[str, str]:
     """Return a directory's name without dates and random ids, and also without the numbers that may count starts."""
-    name = _without_varying(str(Path(output).resolve()))
-    return name, _NUMBER.sub(lambda found: found[1] or "#", name)
+    path = Path(output).resolve()
+    decimals = _DECIMAL.findall(str(path).removeprefix(str(run_directory_of(output))))  # which count nothing
+    host = re.escape(os.uname().nodename)
+    dated = _without_varying(re.sub(f"(?<=[0-9]{{2}})_{host}", "", str(path)))  # as `SummaryWriter` names a directory
+    name = re.sub(f"{_MONTH}#", "#", dated)
+    numberless = _NUMBER.sub(lambda found: found[1] or "#", name)
+    return name, " ".join([re.sub("[-_]?#", "", numberless), *decimals])
 
 
 def loops(frames: list[FrameType]) -> list[object]:
@@ -76,6 +89,11 @@ def lines(frames: list[FrameType]) -> list[tuple[str, int]]:
 def is_incidental(name: str) -> bool:
     """Whether a setting says how long a training runs, where, or what it reports, and not what a step computes."""
     return _INCIDENTAL.search(name) is not None
+
+
+def is_limit(name: object, value: object) -> bool:
+    """Whether a setting such as `n_steps` is the call's limit. It may also count the steps of a diffusion."""
+    return _STEPS.search(str(name)) is not None and str(value) == str(step_limit.get())
 
 
 def portable(text: str) -> str:

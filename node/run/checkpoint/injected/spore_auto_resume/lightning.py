@@ -28,7 +28,7 @@ from .stoppers import Stoppers
 
 MAJOR_VERSIONS = ("2",)
 METRICS = "spore_metrics"  # the key of the scalar `callback_metrics` in a checkpoint
-GENERATORS = "spore_generators"  # the key of the random state at the save, and at the start of its epoch
+GENERATORS = "spore_generators"  # the key of each rank's random state at the save, and at the start of its epoch
 LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")  # their version is a count, or the script's name for a model
 
 _fits: dict[int, _Fit] = {}  # by the id of the trainer, which a script may copy or pickle
@@ -93,6 +93,7 @@ def _describe(trainer: Any, library: str, script_choice: object) -> Call:
     model = trainer.lightning_module
     directory = _output(trainer) or trainer.default_root_dir
     root = _without_run_id(directory, trainer.loggers)
+    identity.step_limit.set(trainer.max_steps)
     label = description.describe(model, root, [trainer.datamodule])
     data_settings = getattr(trainer.datamodule, "hparams", None)
     source = trainer.fit_loop._data_source
@@ -166,6 +167,7 @@ class _Fit:
         self._metrics: dict[str, float] = {}  # of the checkpoint
         self._to_replay: dict[str, Any] | None = None  # the checkpoint's generators, until training begins
         self._epoch_generators: dict[str, Any] | None = None
+        self._is_step_open = False  # the checkpoint precedes the validation or the end of the epoch at its step
         self._saved_step = self._saved_epochs = 0
         self._is_training = self._is_signalled = self._is_extra = False
 
@@ -242,7 +244,9 @@ class _Fit:
         if self._resumption.checkpoint is not None:
             loaded = proceed.args[0]._loaded_checkpoint
             self._metrics = loaded.get(METRICS, {})
-            self._to_replay = loaded.get(GENERATORS, {}) if self._ranks.size == 1 else {}
+            self._to_replay = loaded.get(GENERATORS, {}).get((self._ranks.rank, self._ranks.size), {})
+            if self._resumption.checkpoint.label.state.get("is_step_open"):
+                self._is_step_open = replay.reopen_step(self._trainer, loaded)
             for saver in self._trainer.checkpoint_callbacks:
                 state = loaded.get("callbacks", {}).get(saver.state_key, {})
                 if state.get("best_model_path"):
@@ -271,6 +275,8 @@ class _Fit:
             replay.skip_batches(fetcher, done)
         if done:
             replay.set_random_state(self._trainer, saved.get("save"))
+        if self._is_step_open:
+            replay.complete_step(self._trainer, self._metrics, fetcher)
 
     def dump(self, proceed: partial[Any]) -> Any:
         """Label a checkpoint. One without optimizer state gets only the call's id, which shows whose best it is."""
@@ -288,14 +294,23 @@ class _Fit:
                 needs=[os.path.basename(each) for each in best_paths if each.endswith(".ckpt")],
                 has_stopped=bool(trainer.should_stop) and self._stoppers.have_lost_patience(),
                 is_extra=self._is_extra,
-                state={"stoppers": self._stoppers.state()},
+                state={"stoppers": self._stoppers.state(), "is_step_open": replay.is_step_open(trainer)},
             )
             checkpoint[METRICS] = self._metrics | _scalar_metrics(trainer)
-            checkpoint[GENERATORS] = {"save": replay.random_state(self._trainer), "epoch": self._epoch_generators}
+            checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step
             self._saved_epochs = trainer.fit_loop.epoch_progress.current.processed
         checkpoint[KEY] = replace(label, step=trainer.global_step).text()
         return checkpoint
+
+    def _generators(self) -> dict[tuple[int, int], Any]:
+        """Return the random states by rank and number of ranks, if all ranks certainly take part in this save."""
+        callers = {frame.f_code.co_name for frame in identity.callers()}
+        is_scheduled = "_save_checkpoint" in callers and "on_exception" not in callers  # callbacks/model_checkpoint.py
+        if not (is_scheduled or self._is_extra or self._ranks.size == 1):
+            return {}
+        states = self._ranks.gather({"save": replay.random_state(self._trainer), "epoch": self._epoch_generators})
+        return {(rank, len(states)): state for rank, state in enumerate(states)}
 
     def note_signal(self, proceed: partial[Any]) -> None:
         """Delay SIGTERM. Lightning would stop its ranks at different points, where a save would hang."""

@@ -53,6 +53,46 @@ def set_random_state(trainer: Any, state: dict[str, Any] | None) -> None:
             torch.cuda.set_rng_state(torch.ByteTensor(state["cuda"]))
 
 
+def is_step_open(trainer: Any) -> bool:
+    """Whether a save is in `on_train_batch_end`, before a validation or the epoch's end. A resumed fit omits those."""
+    loop = trainer.fit_loop.epoch_loop
+    progress = loop.batch_progress
+    with suppress(Exception):  # version 2.0 has other parameters
+        if progress.current.completed < progress.current.processed:
+            return bool(loop._should_check_val_fx(trainer.fit_loop._data_fetcher) or progress.is_last_batch)
+    return False
+
+
+def reopen_step(trainer: Any, checkpoint: dict[str, Any]) -> bool:
+    """Keep `reset` in loops/fit_loop.py from passing over the rest of an open step, or else warn and return False.
+
+    A fit at its step limit runs no loop. A script's hook for an epoch's end may fail if it has seen no batch.
+    """
+    step = checkpoint["global_step"]
+    progress = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]
+    hooks = [each.on_train_epoch_end for each in (trainer.lightning_module, *trainer.callbacks)]
+    packages = {str(getattr(each, "__module__", "")).partition(".")[0] for each in hooks}
+    if 0 <= trainer.max_steps <= step or (progress["is_last_batch"] and packages - {"lightning", "pytorch_lightning"}):
+        if trainer.is_global_zero:
+            say(f"warning: Lightning omits the validation and epoch-end hooks after its save at step {step}")
+        return False
+    progress["total"]["completed"] += 1
+    progress["current"]["completed"] += 1
+    return True
+
+
+def complete_step(trainer: Any, metrics: dict[str, float], fetcher: Any) -> None:
+    """Run the validation that was due after the save, and continue as a fit that was not interrupted."""
+    loop = trainer.fit_loop
+    loop._restarting = loop.epoch_loop.restarting = False
+    _restore_metrics(trainer, metrics)
+    loop.epoch_loop.on_advance_end(fetcher)
+
+
+def _restore_metrics(trainer: Any, metrics: dict[str, float]) -> None:
+    trainer.callback_metrics.update({name: sys.modules["torch"].tensor(metrics[name]) for name in metrics})
+
+
 def complete_epoch(trainer: Any, metrics: dict[str, float], is_scheduler_due: bool) -> None:
     """After a checkpoint at an epoch's end, do the rest of `on_advance_end` in loops/fit_loop.py.
 
@@ -69,7 +109,7 @@ def complete_epoch(trainer: Any, metrics: dict[str, float], is_scheduler_due: bo
         loop.reset_restart_stage()
         loop.epoch_loop.reset_restart_stage()
         if is_scheduler_due:
-            trainer.callback_metrics.update({name: sys.modules["torch"].tensor(metrics[name]) for name in metrics})
+            _restore_metrics(trainer, metrics)
             loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Any
 
 from .description import scalars, text
 
 _SETTING = re.compile(r"(patience|threshold|delta|monitor|mode)$")
+_COUNT = re.compile(r"wait|count|bad|improv|since|stale")
+_POSITION = re.compile(r"(best|last|total|global|current)(_.*)?|(n_|num_)?(step|epoch|eval|call|batch)e?s?(_count.*)?")
 
 
 class Stoppers:
@@ -42,7 +45,9 @@ class Stoppers:
         """Whether a count has reached its patience, or Lightning's `EarlyStopping` has noted a stop."""
         for initial, state in zip(self._initial, self.state()):
             patience = next((initial[name] for name in initial if name.endswith("patience")), None)
-            counts = [value for value in state.values() if type(value) is int]
+            names = [name for name, value in (initial | state).items() if type(value) is int]
+            names = list(filterfalse(_POSITION.fullmatch, names))
+            counts = [state.get(name, 0) for name in list(filter(_COUNT.search, names)) or names]
             has_stopped = state.get("stopped_epoch") or state.get("stopping_reason_message")
             if has_stopped or (isinstance(patience, int) and max(counts, default=0) >= patience):
                 return True
