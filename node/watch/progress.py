@@ -31,6 +31,7 @@ class _Changes:
 
     saved: bool = False  # the listing has a new checkpoint
     verdict: Verdict | None = None  # at the last save, unless that had only a run's settings
+    follows_decline: bool = False  # the first save since automatic resume declined a checkpoint
     replaced: bool = False  # the directory has another device or inode
     earlier: Mapping[str, Saved] = field(default_factory=dict)  # the checkpoints of that snapshot
 
@@ -46,6 +47,7 @@ class Progress:
         self._highest_numbers = known
         self._registration = registration
         self._probe = probe
+        self._has_noted_decline = False
         self._may_warn = False  # the command was given a checkpoint, and has not been found to start over
         self.awaits_read = registration.awaits_read  # the command has neither loaded its checkpoint nor saved
         index = listing.index
@@ -121,6 +123,8 @@ class Progress:
             self.awaits_read = False
         if update.saved and not (saves and all(map(is_setting, saves))):
             self._changes.verdict = verdict
+            if self._probe.is_declined and not self._has_noted_decline:
+                self._has_noted_decline = self._changes.follows_decline = True
         if saves or len(before) != len(index.checkpoints):
             at_start = self._probe.expected.known if self._probe.expected else {}  # one may be unlisted for a while
             self.checkpoints = resuming.with_depths(index.checkpoints, {**at_start, **before}, self._probe.descent)
@@ -135,6 +139,8 @@ class Progress:
         verdict = self._changes.verdict
         if verdict is not None and verdict.started_over_with is not None and self._may_warn:
             return Cause.UNCONFIRMED if self._probe.is_declined else Cause.NOT_RESUMED
+        if self._changes.follows_decline:  # an earlier call, or the script itself, may have read the checkpoint
+            return Cause.UNCONFIRMED
         fall = self._fall()
         if verdict is not None and self.awaits_read:
             has_loaded_alternative = verdict.state == runs.READ and not verdict.is_late

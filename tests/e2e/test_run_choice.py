@@ -23,6 +23,8 @@ for word in pathlib.Path("../plan").read_text().split():
         pathlib.Path(word[1:]).read_bytes()
     elif word[0] == "!":
         pathlib.Path(os.environ["SPORE_CHECKPOINTS_FILE"]).with_name(word[1:]).touch()
+    elif word == "train":
+        time.sleep(2)
     elif word[0] == "-":
         os.unlink(word[1:])
     else:
@@ -127,3 +129,10 @@ def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) ->
     assert "started over" not in said
     assert "--resume-args" not in said
     assert "ckpt_4.pt" in run.kept("protected")
+
+
+@pytest.mark.parametrize("earlier_call", ["", "<last.ckpt"])
+def test_a_declined_checkpoint_is_kept_when_it_is_overwritten(run: Run, earlier_call: str) -> None:
+    run.attempt("last.ckpt")
+    run.attempt(f"{earlier_call} !{DECLINED} train last.ckpt")
+    assert "last.ckpt" in run.kept("protected")

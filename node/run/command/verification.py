@@ -62,6 +62,7 @@ class Verification:
         self._events = events
         self._command_files = command_files  # where automatic resume reports its decisions
         self._verdict = _Verdict.PENDING
+        self._is_declined = False  # and the agent knows it, so that it protects the checkpoint
         self._first_save: Checkpoint | None = None
         self.continued_series: list[str] = []  # see `protocol.streams.resuming.Descent`
         self.stop: StopRequest | None = None  # set if the command must not go on
@@ -89,7 +90,8 @@ class Verification:
         `saves` are those since the last call. A save before any read means that the command has started over. Without
         this report, the user might not notice that each preemption discards all progress.
         """
-        if auto_resume.has_declined(self._command_files):
+        if not self._is_declined and auto_resume.has_declined(self._command_files):
+            self._is_declined = self._ask_verdict()["state"] != runs.SCANNING
             self._stop_if_required()
         is_first_save = self._first_save is None and bool(saves)
         if is_first_save:
