@@ -162,7 +162,9 @@ class Progress:
         peers = {
             path: each.saved_ns for path, each in earlier.items() if each.depth == depth or not descent.includes(path)
         }
-        if regressions.saved_lower_step(peers, peers_now):
+        # The next trial of a study overwrites the first checkpoints, and then continues from those.
+        overwritten = {path: saved_ns for path, saved_ns in peers_now.items() if path in peers}
+        if regressions.saved_lower_step(peers | overwritten, peers_now):
             return Cause.STEP_FELL
         previous = self._newest_among(earlier) or ""
         newest = self.newest() or ""

@@ -33,7 +33,7 @@ def fleet() -> Iterator[LocalFleet]:
 def test_every_line_that_the_guide_calls_tested_is_tested() -> None:
     guide = (ROOT / "docs/guides/trainers.md").read_text()
     lines = re.findall(r"\| `(spore run .*)` \|", guide)
-    assert set(lines) <= {program.line for program in ALL_PROGRAMS.values()}
+    assert set(lines) == {program.line for program in ALL_PROGRAMS.values()}
 
 
 @pytest.mark.timeout(1_800)

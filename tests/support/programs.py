@@ -39,6 +39,7 @@ WITH_ONLY_LOOPBACK = ("unshare", "--net", "sh", "-c", 'ip link set lo up && cd "
 # All that spore may say about a correct run. Any other line is a false warning, whether or not it has that word.
 ROUTINE = (
     r"\S+ starts without a checkpoint",
+    r"the files of \S+ are restored; .*",
     r"\S+ (is restored to|resumed from) .*",
     r"\S+ finds .* in its directory",
     r"passing .* to the trainer of .*",

@@ -89,7 +89,9 @@ class Execution:
         not come from its snapshots.
         """
         name = self.options.name
-        if observer.restored is None:
+        if observer.restored is None and start.continued:
+            say(f"the files of {name} are restored; spore recognizes no checkpoint among them (see --checkpoints)")
+        elif observer.restored is None:
             say(f"{name} starts without a checkpoint")
         elif start.continued or start.checkpoint is not None:
             say(f"{name} is restored to {observer.restored.label}")

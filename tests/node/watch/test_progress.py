@@ -13,6 +13,7 @@ from node.watch.registry import Registration
 from node.watch.settings import Settings
 from node.watch.terms import Choice
 from node.watch.update import Update
+from protocol.holds import Cause
 from protocol.streams.summary import Summary
 from tests.support.snapshots import Watched
 from tests.support.trees import save_checkpoint, write
@@ -36,3 +37,14 @@ def test_a_queued_directory_hides_a_read_only_if_the_update_has_read_files(tmp_p
         Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
         probe.during(watched.listing, rate_limited_update)
         assert probe.judge().is_newest is not is_partial
+
+
+def test_a_save_that_follows_an_overwritten_checkpoint_is_protected_without_a_warning(tmp_path: Path) -> None:
+    watched = Watched(tmp_path)
+    index = watched.listing.index
+    index.checkpoints = {"checkpoint-10": 1, "checkpoint-30": 2}
+    with closing(ReadProbe(str(watched.top))) as probe:
+        progress = Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe)
+        index.checkpoints |= {"checkpoint-10": 3, "checkpoint-11": 4}
+        progress.after_update(Update(saved=True), is_replaced=False)
+        assert progress.regression() is Cause.RENUMBERED
