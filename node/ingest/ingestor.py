@@ -183,6 +183,7 @@ class Ingestor:
             on_open=self.writing.set,
             overwrites=self.overwrites,
         )
+        self.watcher.is_assembled = self.live.has_assembled
         self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         await self.watcher.start()
 

@@ -37,6 +37,10 @@ class LiveStreams:
         """Whether a file is a log that its stream has in full, or a replica that was assembled here. Thread-safe."""
         return False
 
+    def has_assembled(self, path: str, status: os.stat_result) -> bool:
+        """Whether a file is a replica that was assembled here, and that no user has changed. Thread-safe."""
+        return False
+
     def newest(self, name: str) -> list[Record]:
         """Return the newest snapshot of a name, or nothing."""
         return []

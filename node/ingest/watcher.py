@@ -128,6 +128,8 @@ class Watcher:
         self.logs = GrowingLogs()
         self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
         self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
+        # Whether a file is a replica that the agent itself writes.
+        self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
         self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
         self._watches = Watches(self._root, is_own_link)
@@ -139,7 +141,7 @@ class Watcher:
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
         self._log_marks: dict[str, FileIdentity] = {}
         self._reported_seconds: dict[str, float] = {}  # when each database was last reported, within the settle time
-        self._open: dict[str, bool] = {}  # files that had a writer when last examined, and whether each is a log
+        self._open: dict[str, bool] = {}  # files last seen with a writer, and whether each is a user's log
         self.empty: set[str] = set()  # those of them that stay empty, and so have nothing to lose
         self._refused: set[str] = set()
         self._scans, self._scan_seconds = 0, 0.0
@@ -489,7 +491,7 @@ class Watcher:
 
     def _note_open(self, path: str, status: os.stat_result) -> None:
         if len(self._open) < OPEN_MAX:
-            self._open[path] = path in self.logs
+            self._open[path] = path in self.logs and not self.is_assembled(path, status)
             if stays_empty(path, status):
                 self.empty.add(path)
             self._on_open()

@@ -236,6 +236,9 @@ class LiveFiles(LiveStreams):
         follower = self._followers.get(path)
         if follower is not None and follower.log.saved_stat == (status.st_ino, status.st_size, status.st_mtime_ns):
             return True
+        return self.has_assembled(path, status)
+
+    def has_assembled(self, path: str, status: os.stat_result) -> bool:
         return self.replicas.owns(path, status)
 
     def newest(self, name: str) -> list[Record]:

@@ -76,6 +76,17 @@ def test_an_edit_in_the_middle_of_a_streamed_log_is_found(fleet: LocalFleet, tmp
         assert (tmp_path / "got").read_bytes() == path.read_bytes()
 
 
+def test_a_holder_does_not_ingest_its_own_replica_of_a_log_that_it_saw_open(fleet: LocalFleet) -> None:
+    with (fleet.nodes["a"].root / "runs/assembled.log").open("wb", 0) as log:
+        log.write(LINE * 20_000)
+        assert_replicated(fleet, Path(log.name))
+        with (fleet.nodes["b"].root / "runs/assembled.log").open("r+b") as replica:  # as while it is updated
+            open(replica.name, "r+b").close()  # causes an event
+            fleet.ask("b", "safe", deadline_seconds=2)
+        assert fleet.ask("b", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        assert {row["origin"] for row in fleet.rows("b", "ls") if "assembled" in row["name"]} == {"a"}
+
+
 def test_a_small_log_is_compared_while_it_is_mapped(fleet: LocalFleet) -> None:
     path = written(fleet, "a", "runs/mapped.log", LINE)
     with closing(Mapping(path)) as mapping:
