@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from node.ingest.open_logs import TEXT_ENDINGS, end_of_lines
 from node.ingest.pages import BLOCK_PAGES, Pages, PageSet
 from storage.blobstore.leases import OpenState, writer_of
-from storage.blobstore.mappings import hides_writes
+from storage.blobstore.mappings import hides_writes, tick_of
 from storage.blobstore.safe_paths import open_below
 from storage.files import FileLayer
 from storage.segments.format import LOG
@@ -22,7 +23,7 @@ class LogSource:
 
     The first page and the last page that was read must stay as they were. If they do not, or if the file was modified
     without growing, the program has rewritten it, which is a gap. Only a scan finds an edit between those pages, so the
-    caller sets `gap` when it needs certainty and the file `may_differ`.
+    next poll after `needs_certainty` reports a gap if the file `may_differ`.
     """
 
     content, page_bytes = LOG, PAGE_BYTES
@@ -36,6 +37,7 @@ class LogSource:
         self.closed = False  # its program has closed it, so it is copied to its end
         self.stat = (0, 0, 0)  # the inode, size and mtime at the last poll
         self.may_differ = False  # it has grown or had a writer since the last scan began
+        self.needs_certainty = False
         self.hides_writes = False  # see `storage.blobstore.mappings`
         self._fd = -1
         self._ends = b""
@@ -60,7 +62,13 @@ class LogSource:
         if not self.intact and self.stat[:2] == before[:2] and self._is_growing():
             self.intact, self.stat = True, before  # a write sets the mtime before the size
         self.gap |= not self.intact
-        self.may_differ = writer_of(self._fd) is OpenState.PRESENT if self.gap else self.may_differ or appended
+        self.may_differ |= appended
+        if self.needs_certainty:
+            self.needs_certainty = False
+            self.gap |= self.may_differ or self.hides_writes
+        if self.gap:
+            is_recent = abs(time.time_ns() - status.st_mtime_ns) < tick_of(status.st_mtime_ns)
+            self.may_differ = is_recent or writer_of(self._fd) is OpenState.PRESENT
         start = self.size if self.intact else 0
         lines = self._path.endswith(TEXT_ENDINGS) and not (self.closed or (self.final and self._path.endswith(".log")))
         end = end_of_lines(self._fd, status.st_size, start) if lines else status.st_size

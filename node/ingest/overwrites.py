@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from node.ingest.sqlite.snapshot import TICK_NS, close_between_copies
+from node.ingest.sqlite.snapshot import close_between_copies
 from protocol.names import is_folder_path, is_held
 from protocol.values import NO_DIGEST, Place
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.locations import Places
-from storage.blobstore.safe_paths import SECOND_NS
+from storage.blobstore.mappings import tick_of
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import files_below, ignore_error
 
@@ -27,7 +27,6 @@ FACT = "overwrites_checked_ns"  # the manifest key of `Overwrites.checked_ns`
 WRITTEN_MAX = 50_000  # about 10 MB; beyond this, the events count as lost
 WRITTEN_SECONDS = 3600.0  # a file that has not been ingested by then is none of the agent's
 REMEMBERED_BYTES_MIN = 1 << 20  # smaller files are simply compared again after an interrupted check
-COARSE_NS = 2 * SECOND_NS  # file times lag the clock by up to this much on the coarsest file systems
 
 
 class Overwrites:
@@ -78,7 +77,7 @@ class Overwrites:
         """Whether a user's file or directory has a new ctime that a writer without an event may have caused. Blocks."""
         read_ns = max(self.checked_ns, self._compared_ns.get(place.path, 0))
         for path, status in self._statuses(place):
-            lag_ns = TICK_NS if status.st_ctime_ns % SECOND_NS else COARSE_NS
+            lag_ns = tick_of(status.st_ctime_ns)
             if status.st_ctime_ns == status.st_mtime_ns or status.st_ctime_ns < read_ns - lag_ns:
                 continue
             if self._lost_at is not None or not self.is_watched(path.rpartition("/")[0]):

@@ -306,13 +306,10 @@ class Follower:
         """Force a full scan of a log that may have been edited in the middle, which a poll cannot see.
 
         A scan is expensive, so this happens only for a safety check, or once the log has stayed closed for a while.
-
-        Setting `gap` causes the scan. A log `may_differ` if it has grown or had a writer since the last one, and it
-        `hides_writes` if a write through a memory mapping might not change its mtime.
         """
         if self.log.wants_comparison:
             self.log.wants_comparison = False
-            source.gap |= source.may_differ or source.hides_writes
+            source.needs_certainty = True
         elif self.log.closed and now - self.pacing.changed_at > LOG_BATCH_SECONDS:
             source.gap |= source.may_differ
 

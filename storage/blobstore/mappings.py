@@ -29,10 +29,16 @@ ON_DISK = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010})  # ext4, XFS, 
 FS_IOC_FIEMAP = 0xC020660B
 FIEMAP_FLAG_SYNC = 1  # from linux/fiemap.h
 TICK_NS = 20_000_000  # file times lag the clock by up to this much
+COARSE_TICK_NS = 2 * 10**9  # likewise where they are whole seconds: FAT counts in twos
 
 _WRITABLE = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+) +(.*)")  # the end of a line of /proc/PID/maps
 
 _Key = tuple[int, int] | bytes  # a file's device and inode, or its path
+
+
+def tick_of(time_ns: int) -> int:
+    """Return for how many nanoseconds after a file's time another write may get that same time."""
+    return TICK_NS if time_ns % 10**9 else COARSE_TICK_NS
 
 
 def hides_writes(fd: int) -> bool:

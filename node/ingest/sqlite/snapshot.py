@@ -33,6 +33,7 @@ from node.ingest.sqlite.checks import execute, findings
 from node.ingest.sqlite.header import HEADER_BYTES, change_counter_of, is_database_header, is_wal_mode
 from node.ingest.stability import FileIdentity, log_identity
 from protocol.errors import Code, SporeError
+from storage.blobstore.mappings import tick_of
 from storage.portable.sqlite_files import remove_database
 
 PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: a few milliseconds per lock and per check of `stop`
@@ -508,7 +509,7 @@ def state_of(source: Path) -> SourceState:
     status = os.stat(path)
     log = log_identity(path)
     last_write_ns = max(status.st_mtime_ns, log.mtime_ns if log is not None else 0)
-    is_settled = last_write_ns + TICK_NS < time.time_ns()
+    is_settled = last_write_ns + tick_of(last_write_ns) < time.time_ns()
     return SourceState(FileIdentity.of(status), log, is_settled)
 
 

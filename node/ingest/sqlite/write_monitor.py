@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 
 from node.ingest.sqlite.activity import Activity
-from node.ingest.sqlite.snapshot import TICK_NS
+from storage.blobstore.mappings import tick_of
 
 
 class WriteMonitor:
@@ -53,7 +53,8 @@ class WriteMonitor:
         stat = (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
         was_written = has_write_event or stat != self._stat or not self._sees_next_write
 
-        is_recent = now_ns - TICK_NS <= status.st_ctime_ns <= time.time_ns() + TICK_NS
+        tick_ns = tick_of(status.st_ctime_ns)
+        is_recent = now_ns - tick_ns <= status.st_ctime_ns <= time.time_ns() + tick_ns
         self._stat = stat
         self._is_stat_aged = not is_recent
         self._sees_next_write = self._is_stat_aged or self._activity is not None
