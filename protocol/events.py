@@ -481,6 +481,7 @@ class Audit:
     - `represented`: digests that represent users' files here although our store may not hold them, such as the last
       snapshot of a database.
     - `brief`: the audit is automatic, so it does not suspend evictions for minutes.
+    - `only_represented`: the rest of the store is not audited, as when one run ends.
     """
 
     request: int
@@ -490,6 +491,7 @@ class Audit:
     copies: int = 0
     represented: tuple[Digest, ...] = ()
     brief: bool = False
+    only_represented: bool = False
 
 
 Event = (

@@ -17,7 +17,7 @@ from random import SystemRandom
 from node.agent import guest_access, periodic, trash
 from node.agent.alerts import Alerts
 from node.agent.effects import EffectExecutor
-from node.agent.late_finish import LateFinishes
+from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
 from node.agent.run_monitor import RunMonitor
@@ -146,7 +146,6 @@ class Agent(AgentContext):
         await self.directories.start()
         await self.ingestor.start()
         await self.watches.start()
-        self.spawn(self.persist(self.late_finishes.follow), permanent="periodic: late_finishes")
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")
         self.enrollment.start()
         self.alerts.start()
@@ -166,6 +165,14 @@ class Agent(AgentContext):
         records = view.whole(index) if buckets.each else None
         backed_up = {record.key for record in records or () if buckets.having(record)}
         return is_durable(view, index, Demand(backed_up=backed_up))
+
+    def finish_runs_late(self, confirm: Confirm) -> None:
+        """Start to mark successful runs as finished once `confirm`, which needs the whole agent, finds their copies."""
+
+        async def follow() -> None:
+            await self.late_finishes.follow(confirm)
+
+        self.spawn(self.persist(follow), permanent="periodic: late_finishes")
 
     def start_mirrors(self) -> None:
         """Start directory mirroring and transfer jobs. Both need the local socket to be listening already."""

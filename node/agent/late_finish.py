@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from node.ipc.runs import DIRECTORY, FINISHED, INTERRUPTED, RUNNING, UNSAFE
 from node.watch import attempts
 from node.watch.registry import Registration
 from protocol.effects import Report
+from protocol.errors import Reason
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import snapshot_id
 from protocol.values import Record, text_in
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 FILE_NAME = "succeeded.json"
 POLL_SECONDS = 1.0
+CONFIRM_SECONDS = 10.0  # for the holders; the next pass asks them again
+
+Confirm = Callable[[Record, float], Awaitable[Reason]]  # see `node.agent.safety.snapshots.confirm_snapshot`
 
 
 @dataclass(slots=True)
@@ -67,14 +71,14 @@ class LateFinishes:
             success.path = watch.path
         await self._save()
 
-    async def follow(self) -> None:
+    async def follow(self, confirm: Confirm) -> None:
         self._successes = await asyncio.to_thread(self._load) | self._successes
         while True:
             await asyncio.sleep(POLL_SECONDS)
             for run, success in list(self._successes.items()):
                 if self._state(run, success) in (UNSAFE, INTERRUPTED):
                     with suppress(ApiError, StoreError):  # the next pass tries again
-                        await self._finish(run, success)
+                        await self._finish(run, success, confirm)
                 elif self._state(run, success) != RUNNING and self._successes.get(run) is success:
                     del self._successes[run]
                     await self._save()
@@ -95,11 +99,15 @@ class LateFinishes:
                 result = current
         return result
 
-    async def _finish(self, run: str, success: Success) -> None:
+    async def _finish(self, run: str, success: Success, confirm: Confirm) -> None:
         if self._result(run, success) is None:
             return
         if await asyncio.to_thread(attempts.is_live, self._context.directory, run, success.path):
             return  # `spore run` was only suspended, and ends the run itself
+        for name in list(success.snapshots):
+            for index in snapshots_of(self._context.core.streams, name)[:1]:
+                if await confirm(index, CONFIRM_SECONDS):
+                    return
         result = self._result(run, success)
         if result is None or self._state(run, success) not in (UNSAFE, INTERRUPTED):
             return

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
 STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
 CLOCK_REALTIME_COARSE = 5  # linux/time.h; file times come from this clock, which lags the precise one
+STAT_SECONDS = 0.5  # a hung mount must not use up a preemption notice
 GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
 # How `spore risk` shows a pending path. Any other code counts as "refused".
 _CATEGORIES: dict[Code, Category] = {
@@ -401,6 +402,23 @@ class Watches:
                 records = self._context.core.streams.whole(watch.writer.head) or ()
                 digests += [record.digest for record in records]
         return digests + self.shares.digests()
+
+    async def digests_of_ended_runs(self) -> list[Digest]:
+        """Return the contents of the runs that ended here, if their directories exist and may have the last copy."""
+        view = self._context.core.streams
+        by_path: dict[str, list[Record]] = {}
+        for ended in self._registry.registrations:
+            current = order.snapshots_of(view, ended.name)[:1] if ended.is_attempt and not ended.active else []
+            if current and Summary.of(current[0]).watch == ended.id:
+                by_path.setdefault(ended.path, []).extend(view.whole(current[0]) or ())
+        if not by_path:
+            return []
+        from node.watch.threads import in_thread
+
+        paths = list(by_path)
+        with suppress(TimeoutError):  # a directory on a hung mount may still exist
+            paths = await asyncio.wait_for(in_thread(lambda: list(filter(os.path.isdir, by_path))), STAT_SECONDS)
+        return [record.digest for path in paths for record in by_path[path]]
 
     async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
         """Commit what was written so far, by loop time `until`, and return what is in no snapshot.

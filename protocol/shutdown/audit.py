@@ -91,6 +91,10 @@ class AuditRun:
 
     def begin_listing(self) -> None:
         """Start the audit with our pending artifacts, the request's extra digests, and the store's first page."""
+        if self.event.only_represented:
+            self._add_contents(self._represented)
+            self.listed = True
+            return
         for pending in self.backlog.own_open():  # small artifacts exist only in the log
             self.add(pending.record, ())
         self._add_contents(self._represented)

@@ -101,13 +101,13 @@ class Inspection:
         """
         agent = self._agent
         deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
-        represented = tuple(self.files.represented)
-        answer = await agent.ask(
-            lambda number: Audit(number, deadline_ms, self._ending, drain, copies, represented, self._brief)
-        )
+        answer = await agent.ask(lambda number: self._request(number, deadline_ms, drain, copies))
         report = answer.audit or CopyReport()
         self.evidence = replace(self.evidence, copies=report)
         return report
+
+    def _request(self, number: int, deadline_ms: int, drain: bool, copies: int) -> Audit:
+        return Audit(number, deadline_ms, self._ending, drain, copies, tuple(self.files.represented), self._brief)
 
     def _not_backed_up(self, report: CopyReport) -> list[Shortfall]:
         """Return the report's under-replicated versions that no bucket has confirmed so far."""

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
+from node.agent.safety.snapshots import confirm_snapshot
 from node.api.downloads import Blocks, Downloads
 from node.api.run_history import kept_facts
 from node.directories.marks import is_directory
@@ -169,7 +170,8 @@ class WatchHandler:
             ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
             behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
         if ended and index is not None and not why:
-            why = await agent.runs.conclude(watch.registration.name, index)
+            why = await confirm_snapshot(agent, index, now + seconds - agent.loop.time())
+            why = why or await agent.runs.conclude(watch.registration.name, index)
         # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
         ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)
         pending: list[PathReason] = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]
