@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
 STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
 CLOCK_REALTIME_COARSE = 5  # linux/time.h; file times come from this clock, which lags the precise one
-STAT_SECONDS = 0.5  # a hung mount must not use up a preemption notice
+STAT_SECONDS = 0.5  # a hung mount must not use up the time of a safety check
 GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
 # How `spore risk` shows a pending path. Any other code counts as "refused".
 _CATEGORIES: dict[Code, Category] = {
@@ -410,14 +410,14 @@ class Watches:
         for ended in self._registry.registrations:
             current = order.snapshots_of(view, ended.name)[:1] if ended.is_attempt and not ended.active else []
             if current and Summary.of(current[0]).watch == ended.id:
-                by_path.setdefault(ended.path, []).extend(view.whole(current[0]) or ())
+                by_path.setdefault(ended.path, []).extend(view.whole(current[0]) or current)
         if not by_path:
             return []
         from node.watch.threads import in_thread
 
         paths = list(by_path)
         with suppress(TimeoutError):  # a directory on a hung mount may still exist
-            paths = await asyncio.wait_for(in_thread(lambda: list(filter(os.path.isdir, by_path))), STAT_SECONDS)
+            paths = await asyncio.wait_for(in_thread(lambda: list(filter(_may_have_files, by_path))), STAT_SECONDS)
         return [record.digest for path in paths for record in by_path[path]]
 
     async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
@@ -463,3 +463,12 @@ def _group_of(path: str, why: Reason) -> Group:
     """Return the group for one unprotected path, in the category that follows from the reason's code."""
     category = _CATEGORIES.get(why.code, "refused")
     return Group(os.path.dirname(path), category, why, path, 1, since=time.time())
+
+
+def _may_have_files(path: str) -> bool:
+    """Whether a directory has entries, or cannot be read. Blocks."""
+    try:
+        with os.scandir(path) as entries:
+            return any(entries)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)

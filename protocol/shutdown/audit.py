@@ -217,7 +217,7 @@ class AuditRun:
 
     def _needs_bucket(self, record: Record) -> bool:
         kind = self.ctx.kind(record.name)
-        if kind is None or self.event.drain or self._needs_persistent(record):
+        if kind is None or self.event.drain or self.event.only_represented or self._needs_persistent(record):
             return False
         return any(path_in(each, record, kind.namespace == "node") is not None for each in self._buckets())
 

@@ -40,7 +40,9 @@ class Audits:
         outbound.when_refused(self._on_refused)
 
     def start(self, event: Audit) -> None:
-        if len(self._running) >= AUDITS_MAX and event.request not in self._running:
+        # Runs that end together must not crowd out the audit of the final flush.
+        alike = sum(each.run.event.only_represented == event.only_represented for each in self._running.values())
+        if alike >= AUDITS_MAX and event.request not in self._running:
             why = Reason(Code.AGENT_BUSY, f"{AUDITS_MAX} shutdown safety checks are already running; retry later")
             self.ctx.emit(Answer(event.request, why))
             return

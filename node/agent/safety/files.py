@@ -60,7 +60,6 @@ class FileCheck:
         self.pending |= {group.example: group.why for group in lacking if group.reason in IN_PROGRESS}
         self._watched = [group for group in lacking if group.reason not in IN_PROGRESS]
         self.represented += watches.digests()
-        self.represented += await watches.digests_of_ended_runs()
 
     async def _ingest_root(self, until: float, unfinished: bool) -> None:
         """Record the new files in the storage root, and note which are still pending and which contents represent them.

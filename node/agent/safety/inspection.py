@@ -57,6 +57,7 @@ class Inspection:
         now = time.monotonic()
         is_disk_healthy = await self.ingest(now + (until - now) * INGEST_SHARE)
         if is_disk_healthy:
+            self.files.represented += await self._agent.watches.digests_of_ended_runs()
             seconds = _step_seconds(until)
             await asyncio.gather(self.files.survey(seconds), self.audit(time.monotonic() + seconds))
 

@@ -163,14 +163,16 @@ class WatchHandler:
             path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
         }
         why = _first_reason(stalled) or why
+        of_shares = []
         if watch.registration.job is not None:
             prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
             lacking = await shares.wait(now + seconds, prefix, own=True)
             why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
+            of_shares = shares.digests_of_whole(prefix)
             ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
             behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
         if ended and index is not None and not why:
-            why = await confirm_snapshot(agent, index, now + seconds - agent.loop.time())
+            why = await confirm_snapshot(agent, index, now + seconds - agent.loop.time(), of_shares)
             why = why or await agent.runs.conclude(watch.registration.name, index)
         # `spore run` excuses incomplete checkpoints, so they must not displace the other paths.
         ranked = sorted(behind.items(), key=lambda item: item[1].code is Code.CHECKPOINT_INCOMPLETE)

@@ -302,7 +302,7 @@ class _Copy:
                 return None
             state = state_of(self.source)
             if not state.settled:  # a write during the copy might not change the timestamps
-                time.sleep(2 * TICK_NS / 1e9)
+                time.sleep((TICK_NS + tick_of(state.database.mtime_ns)) / 1e9)
                 continue
             self._back_up(_IMMUTABLE, _Locking.PER_STEP)
             if state_of(self.source).database == state.database and not _wal_exists(self.source):

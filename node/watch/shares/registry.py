@@ -187,6 +187,11 @@ class Shares:
             digests += [record.digest for record in save.records if record.origin == self._context.node]
         return digests
 
+    def digests_of_whole(self, prefix: str) -> list[Digest]:
+        """Like `digests`, but only for one run, and without the saves that lack a host's share."""
+        records = (record for save in self.newest(prefix) if save.is_whole for record in save.records)
+        return [record.digest for record in records if record.origin == self._context.node]
+
     def behind(self, prefix: str = "", own: bool = False) -> dict[str, Reason]:
         """Return, by name, why the last saves still lack copies that are worth waiting for.
 
