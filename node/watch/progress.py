@@ -15,7 +15,7 @@ from node.watch.registry import Registration
 from node.watch.terms import Choice
 from node.watch.update import Update
 from protocol.holds import Cause
-from protocol.steps import folder_of, is_behind, is_setting, newest_of, step_of
+from protocol.steps import folder_of, is_behind, is_setting, newest_of, series_key, step_of
 from protocol.streams import regressions, resuming
 from protocol.streams.resuming import Saved
 from protocol.streams.summary import Summary, shortened
@@ -32,6 +32,7 @@ class _Changes:
     saved: bool = False  # the listing has a new checkpoint
     verdict: Verdict | None = None  # at the last save, unless that had only a run's settings
     follows_decline: bool = False  # the first save since automatic resume declined a checkpoint
+    rewriting: Collection[str] = ()  # the series in which a listed checkpoint is being overwritten
     replaced: bool = False  # the directory has another device or inode
     earlier: Mapping[str, Saved] = field(default_factory=dict)  # the checkpoints of that snapshot
 
@@ -114,6 +115,7 @@ class Progress:
         self._changes.saved |= update.saved
         self._changes.replaced |= is_replaced
         index = self._listing.index
+        self._changes.rewriting = {series_key(path) for path in update.pending if path in index.checkpoints}
         before = self.checkpoints
         saves = [path for path, ns in index.checkpoints.items() if path not in before or before[path].saved_ns != ns]
         globs = self._registration.checkpoint_globs
@@ -164,7 +166,8 @@ class Progress:
         }
         # The next trial of a study overwrites the first checkpoints, and then continues from those.
         overwritten = {path: saved_ns for path, saved_ns in peers_now.items() if path in peers}
-        if regressions.saved_lower_step(peers | overwritten, peers_now):
+        settled = {path: ns for path, ns in peers_now.items() if series_key(path) not in self._changes.rewriting}
+        if regressions.saved_lower_step(peers | overwritten, settled):
             return Cause.STEP_FELL
         previous = self._newest_among(earlier) or ""
         newest = self.newest() or ""

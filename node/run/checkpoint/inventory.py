@@ -46,6 +46,7 @@ class Checkpoint:
     whole: bool = True
     mark: int = 0  # changes with every write, but not with a rename
     links: tuple[Path, ...] = ()  # the symlinks inside it
+    file_marks: frozenset[int] = field(default=frozenset(), compare=False)  # one for each file of a directory
     is_unconfirmed: bool = False  # only a guess from its name says that it is not whole
 
     @property
@@ -257,7 +258,11 @@ class Inventory:
             mark=inspection.mark,
             is_unconfirmed=inspection.is_unconfirmed,
             links=tuple(Path(file) for file, status in files.items() if stat.S_ISLNK(status.st_mode)),
+            file_marks=frozenset(hash((each.st_ino, each.st_size, each.st_mtime_ns)) for each in files.values()),
         )
+        _, before = self._last_results.get(path, (0, None))
+        if before is not None and before.whole and found.file_marks < before.file_marks:
+            found = replace(before, whole=found.whole, contents=found.contents)  # a deletion is no new save
         self._results[path] = _Result(inspection.mark, None if inspection.is_results else found)
         return self._results[path].checkpoint
 

@@ -257,3 +257,12 @@ def test_the_shell_of_srun_is_alone_but_the_tasks_of_an_srun_in_it_are_not() -> 
     with subprocess.Popen(["bash"], stdin=subprocess.PIPE) as typed_in:
         assert detect(["python"], env | {"SLURM_TASK_PID": str(typed_in.pid)}) == Launch()
     assert detect(["python"], env | {"SLURM_TASK_PID": str(os.getpid())}).hosts == 2
+
+
+def test_a_checkpoint_that_is_being_deleted_is_not_a_new_save(tmp_path: Path) -> None:
+    write(tmp_path / "step-5/model.dat")
+    extra = write(tmp_path / "step-5/extra.dat")
+    inventory = Inventory([tmp_path])
+    (before,) = inventory.scan().checkpoints
+    extra.unlink()
+    assert inventory.scan().checkpoints == [before]

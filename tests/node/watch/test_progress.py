@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from node.watch.deferral import CHANGING
 from node.watch.progress import Progress
 from node.watch.read_probe import ReadProbe
 from node.watch.registry import Registration
@@ -39,12 +40,13 @@ def test_a_queued_directory_hides_a_read_only_if_the_update_has_read_files(tmp_p
         assert probe.judge().is_newest is not is_partial
 
 
-def test_a_save_that_follows_an_overwritten_checkpoint_is_protected_without_a_warning(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pending", [{}, {"checkpoint-10": CHANGING}])
+def test_a_save_after_an_overwritten_one_is_protected_without_a_warning(tmp_path: Path, pending: dict) -> None:
     watched = Watched(tmp_path)
     index = watched.listing.index
     index.checkpoints = {"checkpoint-10": 1, "checkpoint-30": 2}
     with closing(ReadProbe(str(watched.top))) as probe:
         progress = Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe)
-        index.checkpoints |= {"checkpoint-10": 3, "checkpoint-11": 4}
-        progress.after_update(Update(saved=True), is_replaced=False)
+        index.checkpoints |= {"checkpoint-10": 1 if pending else 3, "checkpoint-11": 4}
+        progress.after_update(Update(pending, saved=True), is_replaced=False)
         assert progress.regression() is Cause.RENUMBERED
