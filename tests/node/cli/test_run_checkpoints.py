@@ -31,6 +31,7 @@ from node.run.writer.directories import (
     watch_names,
 )
 from protocol.errors import Code
+from tests.support.trees import write
 
 KEYS = {"full": "fc.weight param_groups", "weights": "fc.weight", "optimizer": "weight_decay param_groups"}
 PIECES = [*"'\"\\$&|;()<>{}#`\n =", "a", "2", "$N", "${N:-2}", "torchrun ", "--nnodes ", "cd ", "&&"]
