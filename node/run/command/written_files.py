@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, opened
+from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
 from node.ingest.checkpoints.names import SAVE_ENDINGS
 from node.watch.checkpoint_globs import matches
 from node.watch.pacing import OPEN_SECONDS
@@ -152,9 +153,11 @@ class WrittenFiles:
             return False
         if write.is_mapped:
             return True
-        if write.is_repeated or resembles_save(path):
+        if write.is_repeated:
             return False
         open_seconds = (write.closed_at or time.monotonic()) - write.opened_at
+        if resembles_save(path):
+            return open_seconds > INCOMPLETE_SECONDS
         return open_seconds > (NEW_OPEN_SECONDS if write.is_created else OPEN_SECONDS)
 
     def _outlasts_a_save(self, write: Write) -> bool:

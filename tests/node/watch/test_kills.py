@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from node.run.command.written_files import WrittenFiles
 from node.watch.unclosed import Mark, UnclosedFiles
 from tests.support.paths import ROOT
 
@@ -128,3 +129,14 @@ def test_a_file_is_unclosed_if_a_kill_closed_it(tmp_path: Path, case: str) -> No
 )
 def test_only_the_last_file_before_an_exception_may_be_cut_off(tmp_path: Path, ending: str, marks: dict) -> None:
     assert record_of(tmp_path, python(f"begin('a').close(); time.sleep(0.3); {ending}")).marks == marks
+
+
+@pytest.mark.parametrize(
+    ("name", "open_seconds", "is_continuous"),
+    [("frames.nc", 60, True), ("model_run.nc", 60, False), ("model_run.nc", 3600, True), ("model.pt", 3600, False)],
+)
+def test_a_file_that_stays_open_becomes_continuous(tmp_path: Path, name: str, open_seconds: int, is_continuous: bool):
+    files = WrittenFiles(str(tmp_path), ())
+    files.record_write(name, is_creation=False, suspects={})
+    files.open[name].opened_at -= open_seconds
+    assert files.is_continuous(files.open[name]) == is_continuous
