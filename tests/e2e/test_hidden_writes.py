@@ -50,8 +50,10 @@ def older_checkpoint(top: Path) -> Path:
 
 def test_growing_text_is_safe_while_it_is_open(fleet: LocalFleet) -> None:
     path = fleet.nodes["a"].root / "runs/progress"
-    with path.open("wb", 0) as log:
+    unwatched = fleet.folder / "progress"
+    with unwatched.open("wb", 0) as log:
         log.write(LINE)
+        unwatched.rename(path)  # an agent that saw it empty would already count the first line as growth
         assert not is_safe(fleet, 1)
         log.write(LINE)
         assert_replicated(fleet, path)
