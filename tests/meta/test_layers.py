@@ -106,6 +106,9 @@ ONLY = {
     "cronsim": "node/config/cron.py",
 }
 
+# The code that must be right although a heuristic is wrong, with all project modules and packages that it may import.
+ALLOWED_IMPORTS: dict[str, str] = {}
+
 
 def sources(package: str = "") -> list[Path]:
     folders = [package] if package else list(PACKAGES)
@@ -178,6 +181,14 @@ def test_subpackages_import_only_from_lower_layers(package: str) -> None:
         and levels[other] >= levels[subpackage]
     ]
     assert upwards == []
+
+
+def test_the_trusted_packages_import_no_heuristic() -> None:
+    for package, allowed in ALLOWED_IMPORTS.items():
+        prefixes = tuple(f"{name}." for name in (name_of(package), *allowed.split()))
+        names = {name for path in sources(package) for name in imported(path, types=True)}
+        assert names, package
+        assert {name for name in names if not f"{name}.".startswith(prefixes)} == set(), package
 
 
 def subpackage_of(path: str) -> str:
