@@ -446,6 +446,7 @@ ROUTES: Mapping[str, Route] = {
             "start": _OFFSET,  # the first byte to send
             "end": _OFFSET,  # the byte after the last; you must then verify the bytes if the row's `blake3` is empty
             "artifact": _FLAG,  # `name` is a live file or a directory of many files, and not a watch
+            "damaged": _FLAG,  # send the unverified bytes that are left of a part which cannot be read
         },
         takes_user=True,
     ),

@@ -1,4 +1,4 @@
-"""Selects the paths of a partial restore."""
+"""Selects the paths of `spore restore --only`."""
 
 from __future__ import annotations
 
@@ -43,6 +43,11 @@ class Selection:
     def _matching(self, path: str) -> set[str]:
         return {given for given, expression in self._expressions.items() if expression.match(path)}
 
+    def names_only_files_of(self, listing: Listing) -> bool:
+        """Whether each pattern is the path of a file in a listing, and not a directory or a glob."""
+        paths = map(posixpath.normpath, self._expressions)
+        return all(listing.get(path) and path not in listing.folders for path in paths)
+
     def narrow(self, listing: Listing, name: str) -> set[str]:
         """Remove the other entries from a listing, except parents. Return the selected directories.
 
@@ -56,7 +61,8 @@ class Selection:
             used |= matching
             if matching or path.rpartition("/")[0] in selected:
                 selected.add(path)
-        if unused := [given for given in self._expressions if given not in used]:
+        unused = [given for given in self._expressions if given not in used]
+        if unused and not listing.lost_pages:
             message = f"this snapshot of {name} has no {unused[0]}; --list shows the others, and --snapshot selects one"
             raise UnmatchedError(message, code=Code.NOT_FOUND)
         for path in reversed(paths):

@@ -5,18 +5,28 @@ from __future__ import annotations
 import threading
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.ipc.client import Client
+from node.ipc.errors import AgentResponseError
 from node.workflows.progress import Position, ProgressLine
+from protocol.chunks import digest_of
+from protocol.errors import Code
 from storage.portable.destination import Block
 from storage.snapshots.entries import InvalidSnapshotError
 from storage.snapshots.index import Part, parse_index
 from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
 
 PARTS_AT_ONCE = 6  # hides the round trips of small parts; the agent splits a large part among its holders
+UNLISTED = "*"  # among missing paths, it stands for the files whose names are lost
+# Errors of this machine or of the request. An older snapshot or a part of this one would be a wrong answer to them.
+LOCAL_CODES = (
+    *(Code.PERMISSION_DENIED, Code.DISK_FULL, Code.IO_ERROR, Code.STORE_UNAVAILABLE, Code.FORMAT_TOO_NEW),
+    *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
+)
+READ_ERRORS = (AgentResponseError, InvalidSnapshotError)
 
 
 @dataclass(slots=True)
@@ -33,18 +43,33 @@ class Source:
     continuing_directories: dict[str, int] = field(default_factory=dict)
     has_ranges: bool = False  # likewise; an older agent sends only whole parts
     hashes: dict[Part, str] = field(default_factory=dict)  # the BLAKE3 of each part that the agent verifies as it sends
+    salvages: bool = False  # content that cannot be read is noted in `missing`, instead of ending the restore
+    missing: dict[str, str] = field(default_factory=dict)  # why each path could not be read
 
     def blocks(self, part: Part | None, start: int = 0, end: int = 0) -> Generator[Block, None, None]:
         """Yield the content of a part, or of the index. A block is valid only until the next one is requested.
 
         With `end`, which needs `has_ranges`, yield only that range. The caller must verify it, except as in `hashes`.
+        Raises one of `READ_ERRORS` if the content is missing or damaged.
         """
-        request: dict[str, object] = {"name": self.name, "snapshot": self.snapshot}
+        return self._request(part, {"start": start, "end": end} if end else {})
+
+    def remains(self, part: Part) -> Generator[Block, None, None]:
+        """Yield the unverified bytes that are left of a part for which `blocks` has failed. There may be none."""
+        with suppress(AgentResponseError):  # an older agent refuses the request
+            yield from self._request(part, {"damaged": True})
+
+    def tolerate(self, error: AgentResponseError | InvalidSnapshotError) -> str:
+        """Raise the error of a read, unless the restore goes on without that content. Returns its message."""
+        if not self.salvages or error.code in (*LOCAL_CODES, Code.BUCKET_UNAVAILABLE):  # each read would time out
+            raise error
+        return str(error)
+
+    def _request(self, part: Part | None, request: dict[str, object]) -> Generator[Block, None, None]:
+        request |= {"name": self.name, "snapshot": self.snapshot}
         request["digest"] = part.digest.hex() if part else ""
         if self.is_artifact:
             request["artifact"] = True
-        if end:
-            request |= {"start": start, "end": end}
         with Client(self.directory) as client:
             facts = client.ask("part", **request)
             self.agent_directories += facts.get("agent_directories", ())
@@ -61,8 +86,18 @@ class Source:
         index = parse_index(self._whole(None))
         pages = [index.parts[number] for layer in index.layers for number in layer]
         with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
-            contents = dict(zip(pages, threads.map(self._whole, pages), strict=True))
+            contents = dict(zip(pages, threads.map(self._page, pages), strict=True))
         return Listing.load(index, contents.__getitem__)
+
+    def _page(self, part: Part) -> bytes | None:
+        try:
+            content = self._whole(part)
+            if digest_of(content)[0] != part.digest:
+                raise InvalidSnapshotError("it does not match its hash")
+        except READ_ERRORS as error:
+            self.missing[UNLISTED] = f"a page of the listing, with the names of files, is lost: {self.tolerate(error)}"
+            return None
+        return content
 
     def _whole(self, part: Part | None) -> bytes:
         content = bytearray()

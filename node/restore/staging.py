@@ -13,16 +13,16 @@ import shutil
 import stat
 import threading
 from collections import defaultdict
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import NamedTuple
 
 from blake3 import blake3
 
 from node.restore.marks import Marks
 from node.restore.plan import is_copy_of
-from node.restore.source import PARTS_AT_ONCE, Source
+from node.restore.source import PARTS_AT_ONCE, READ_ERRORS, Source
 from node.watch.content import blocks
 from node.workflows.free_space import require_space
 from storage.files import FileLayer
@@ -58,6 +58,7 @@ class _Reader:
         self._blocks: Generator[Block, None, None] | None = None
         self._block, self._start = memoryview(b""), 0
         self.read_bytes = 0
+        self.failure = ""  # why the source did not deliver the part; its remains are read from then on
 
     def range(self, offset: int, length: int) -> Iterator[memoryview]:
         """Yield blocks, each of which is valid only until the next one is requested."""
@@ -66,7 +67,7 @@ class _Reader:
                 self._blocks = self._open(offset)
             while offset >= self._start + len(self._block):
                 self._start += len(self._block)
-                self._block = memoryview(next(self._blocks, b""))
+                self._block = memoryview(self._next(self._blocks))
                 self.read_bytes += len(self._block)
                 if not self._block:
                     raise _beyond_part()
@@ -74,14 +75,24 @@ class _Reader:
             offset, length = offset + len(piece), length - len(piece)
             yield piece
 
+    def _next(self, blocks: Iterator[Block]) -> Block:
+        try:
+            return next(blocks, b"")
+        except READ_ERRORS as error:
+            self.failure = self._source.tolerate(error)
+        self._blocks = self._open(0)
+        return next(self._blocks, b"")
+
     def _is_far(self, offset: int) -> bool:
-        return self._source.has_ranges and offset > self._start + len(self._block) + GAP_BYTES_MAX
+        return self._source.has_ranges and not self.failure and offset > self._start + len(self._block) + GAP_BYTES_MAX
 
     def _open(self, offset: int) -> Generator[Block, None, None]:
         self.close()
         self._block = memoryview(b"")
+        self._start = 0
+        if self.failure:
+            return self._source.remains(self.part)
         if not self._source.has_ranges:
-            self._start = 0
             return self._source.blocks(self.part)
         if self._end > self.part.size:
             raise _beyond_part()
@@ -91,7 +102,7 @@ class _Reader:
     def is_verified(self, piece: _Piece) -> bool:
         """Whether the agent verifies all of a file's content, so that it need not be hashed again."""
         is_whole_part = piece.length == self.part.size and not piece.held
-        return is_whole_part and self._source.hashes.get(self.part) == piece.entry.text
+        return is_whole_part and not self.failure and self._source.hashes.get(self.part) == piece.entry.text
 
     def close(self) -> None:
         if self._blocks is not None:
@@ -109,7 +120,10 @@ class Staging:
         self._failed = threading.Event()
 
     def fill(self, entries: Sequence[Entry]) -> int:
-        """Make the entries exist and sync them. Return the bytes that were read from parts."""
+        """Make the entries exist and sync them. Return the bytes that were read from parts.
+
+        If the source `salvages`, the files that it has in `missing` afterwards are not valid; see `discard`.
+        """
         done, held = self._clean({entry.path: entry for entry in entries})
         files = [entry for entry in entries if entry.type == "f"]
         pieces = self._pieces([entry for entry in files if entry.path not in done], held)
@@ -119,15 +133,25 @@ class Staging:
         for folder in sorted({*folders, UNFINISHED}):
             os.makedirs(f"{self._top}/{folder}", exist_ok=True)
         read_bytes = self._unpack_all(pieces)
+        missing = self._source.missing
         for entry in files:
-            if entry.path in done or not _is_one_piece(entry):
-                read_bytes += self._finish_or_repeat(entry, verify=entry.path not in done)
+            if entry.path not in missing and (entry.path in done or not _is_one_piece(entry)):
+                try:
+                    read_bytes += self._finish_or_repeat(entry, verify=entry.path not in done)
+                except InvalidSnapshotError as error:
+                    missing[entry.path] = self._source.tolerate(error)
         for entry in entries:
             if entry.type == "l":
                 os.symlink(entry.text, f"{self._top}/{entry.path}")
                 os.utime(f"{self._top}/{entry.path}", ns=(entry.mtime_ns,) * 2, follow_symlinks=False)
-        self._sync(files)
+        self._sync([entry for entry in files if entry.path not in missing])
         return read_bytes
+
+    def discard(self, paths: Iterable[str]) -> None:
+        """Delete the beginnings of missing files, so that they are not published with their directories."""
+        for path in paths:
+            with suppress(FileNotFoundError):
+                os.unlink(f"{self._top}/{path}")
 
     def _unpack_all(self, pieces: dict[Part, list[_Piece]]) -> int:
         self._failed.clear()
@@ -199,7 +223,10 @@ class Staging:
                 for piece in sorted(pieces, key=lambda piece: piece.offset):
                     if self._failed.is_set():
                         break
-                    self._write(reader, piece)
+                    try:
+                        self._write(reader, piece)
+                    except InvalidSnapshotError as error:
+                        self._source.missing[piece.entry.path] = reader.failure or self._source.tolerate(error)
                 return reader.read_bytes
         except BaseException:
             self._failed.set()
@@ -302,7 +329,7 @@ def _may_continue(found: os.DirEntry[str], entry: Entry) -> bool:
 
 
 def _beyond_part() -> InvalidSnapshotError:
-    return InvalidSnapshotError("its listing refers to bytes beyond the end of a part")
+    return InvalidSnapshotError("a part is shorter than its listing says")
 
 
 def _wrong_content(entry: Entry) -> InvalidSnapshotError:

@@ -1,38 +1,40 @@
-"""Chooses the snapshot to restore, and falls back to an older one if it cannot be assembled."""
+"""Chooses the snapshot to restore, and restores it or as much of it as survives.
+
+A snapshot whose upload never finished is skipped for an older one. One that was stored and has since been damaged is
+restored in part, with an error.
+"""
 
 from __future__ import annotations
 
 import fcntl
 import os
 import shutil
+import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import moment
+from node.render.text import counted, moment
+from node.restore.damage import INCOMPLETE, spare_local_data
 from node.restore.local import LocalData
 from node.restore.plan import Plan, Planner, rename_unfinished
 from node.restore.provenance import release
 from node.restore.publication import Aside, backdate, private_folder, publish, writable
 from node.restore.selection import Selection, UnmatchedError
-from node.restore.source import Source
-from node.restore.staging import FOLDER_MODES, Staging
+from node.restore.source import LOCAL_CODES, READ_ERRORS, Source
+from node.restore.staging import FOLDER_MODES, UNFINISHED, Staging
 from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
 from storage.portable.walk import files_below, ignore_error
-from storage.snapshots.entries import PUBLISHING, RESTORING, InvalidSnapshotError
+from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing
 
 ROUNDS_MAX = 3  # a live writer may prune the listed snapshots during the restore
-# Errors of this machine or of the request. An older snapshot would be a wrong answer to them.
-LOCAL_CODES = (
-    *(Code.PERMISSION_DENIED, Code.DISK_FULL, Code.IO_ERROR, Code.STORE_UNAVAILABLE, Code.FORMAT_TOO_NEW),
-    *(Code.INTERNAL_ERROR, Code.AGENT_BUSY, Code.AGENT_STOPPING, Code.UNSUPPORTED_REQUEST),
-)
+OLDER_NAMED_MAX = 3
 TREE, SELECTED = "tree", "selected"  # in `.spore-restore`: the staged files of a whole restore, and of a partial one
 SAVES = "saves"  # beside those: the unfinished downloads of multi-host checkpoints
 
@@ -56,6 +58,25 @@ class Restored:
     set_aside: list[str] = field(default_factory=list)
     aside: str = ""  # the directory that they were moved to
     kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
+    missing: dict[str, str] = field(default_factory=dict)  # why each of these paths was not restored
+    older: list[str] = field(default_factory=list)  # with `missing`: the older snapshots that have no known damage
+
+    def require_whole(self, warn: Callable[[str], None]) -> None:
+        """Name each missing path, and raise CommandError if there is one."""
+        for path, why in sorted(self.missing.items()):
+            warn(f"{path} was not restored: {why}")
+        if self.missing:
+            lacking = f"{counted(len(self.missing), 'path')} could not be restored"
+            message = f"{self.name} is incomplete: {lacking}; {advice_on_damage(self.older)}"
+            raise CommandError(message, code=Code.UNAVAILABLE)
+
+
+def advice_on_damage(older: list[str]) -> str:
+    """Say how to get more of a damaged snapshot, and name some of the `older` ones."""
+    advice = "start the nodes that hold it, restore on one of them, or `spore adopt` a backup"
+    if not older:
+        return advice
+    return f"{advice}; --snapshot restores an older one with no known damage: {', '.join(older[:OLDER_NAMED_MAX])}"
 
 
 def restore(
@@ -70,6 +91,7 @@ def restore(
     keep_extra: bool = False,
     leave: Collection[str] = (),
     only: Selection | None = None,
+    salvage: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
@@ -83,6 +105,9 @@ def restore(
     With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the
     snapshot.
 
+    With `salvage`, the intact files of a damaged snapshot are restored, and the caller must report the result's
+    `missing`. Local data then stays unless an intact file replaces it. Otherwise only a whole snapshot is restored.
+
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
     """
     job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn)
@@ -91,9 +116,10 @@ def restore(
         with job.working_in(destination):
             for _ in range(ROUNDS_MAX):
                 with suppress(_Pruned):
-                    restored = job.first_of(rows)
+                    restored = job.first_of(rows, salvage)
                     if rows[0].get("command") and not keep_newer:  # the user has asked for a run's files
-                        release(Path(job.root), directory, job.name, has_other_files=keep_extra or only is not None)
+                        has_other_files = keep_extra or only is not None or bool(restored.missing)
+                        release(Path(job.root), directory, job.name, has_other_files)
                     return restored
                 rows = job.candidates(at, node, snapshot)
     except OSError as error:
@@ -195,36 +221,84 @@ class _Job:
             with _locked_staging(self.root, destination) as self.lock:
                 yield
 
-    def first_of(self, rows: list[Row]) -> Restored:
-        """Restore the first snapshot that can be assembled."""
+    def first_of(self, rows: list[Row], salvage: bool) -> Restored:
+        """Restore the first snapshot that can be assembled. With `salvage`, none that was stored whole is skipped."""
         troubles: list[str] = []
-        for row in rows:
+        # An older agent does not state `was_stored`.
+        tries = [(row, salvage and row.get("was_stored", row["available"])) for row in rows]
+        if salvage:
+            tries.append((rows[0], True))  # some files of an unfinished upload are better than none
+        for row, salvages in tries:
+            earlier = rows[rows.index(row) + 1 :]
+            why = "no reachable node has some of its parts"
             try:
-                if row["available"]:
-                    restored = self._restore(row, rows[rows.index(row) + 1 :])
-                    restored.fell_back = bool(troubles)
-                    if troubles:
+                if row["available"] or salvages:
+                    source = Source(self.directory, self.name, row["snapshot"], salvages=salvages)
+                    restored = self._restore(source, row, earlier)
+                    restored.missing = source.missing
+                    restored.older = self._available(earlier) if source.missing else []
+                    restored.fell_back = row is not rows[0]
+                    if restored.fell_back:
                         self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
                     return restored
-                why = "no reachable node has some of its parts"
             except UnmatchedError:
                 if not troubles:
                     raise
+                if salvage:
+                    return self.first_of([rows[0] | {"was_stored": True}], salvage)
                 break  # the newer snapshot may have that path, so its trouble is the cause
-            except (AgentResponseError, InvalidSnapshotError) as error:
+            except READ_ERRORS as error:
                 if error.code in LOCAL_CODES:
                     raise CommandError(f"{self.name} cannot be restored: {error}", code=error.code) from error
-                if row["snapshot"] not in {each["snapshot"] for each in self._ask("snapshots")}:
-                    raise _Pruned from error
+                self._require_kept(row["snapshot"])
                 why = str(error)
             troubles.append(f"the snapshot of {self.name} from {moment(row['time'])} cannot be assembled: {why}")
-        message = f"{troubles[0]}, and no older one can; start the nodes that hold it, or `spore adopt` a backup"
-        raise CommandError(message, code=Code.UNAVAILABLE)
+            if salvages:
+                break
+        raise CommandError(f"{troubles[0]}; {advice_on_damage(self._available(earlier))}", code=Code.UNAVAILABLE)
 
-    def _restore(self, row: Row, earlier: list[Row]) -> Restored:
+    def _require_kept(self, snapshot: str) -> None:
+        if snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
+            raise _Pruned
+
+    def _available(self, rows: list[Row]) -> list[str]:
+        """Return the ids of those snapshots that are available now. A failed read may have revealed damage."""
+        available = {row["snapshot"] for row in self._ask("snapshots") if row["available"]}
+        return [row["snapshot"] for row in rows if row["snapshot"] in available]
+
+    def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:
+        """Download a plan's files, and return the bytes read. Missing ones are removed from the plan and the listing."""
+        staging = Staging(top, source, listing.index)
+        fetched_bytes = staging.fill(plan.staged)
+        if source.missing:
+            self._require_kept(source.snapshot)
+            staging.discard(source.missing.keys() - plan.moves)
+            source.missing |= spare_local_data(plan, source.missing, listing.index.checkpoints)
+            self._set_aside_unconfirmed(source, listing)
+            for path in source.missing:
+                listing.remove(path)
+        return fetched_bytes
+
+    def _set_aside_unconfirmed(self, source: Source, listing: Listing) -> None:
+        """Restore the files that a lost page of the listing may have outdated, but not to their own paths."""
+        unconfirmed = Listing()
+        for entry in listing.unconfirmed:
+            if listing.get(entry.path) is None and (self.only is None or self.only.has(entry.path)):
+                unconfirmed.put_with_parents(entry)
+                source.missing[entry.path] = "a lost page of the listing may have a later version"
+        if unconfirmed.files:
+            top = tempfile.mkdtemp(prefix="unconfirmed-", dir=private_folder(self.root, ASIDE))
+            source = replace(source, missing={})
+            staging = Staging(top, source, listing.index)
+            staging.fill(list(unconfirmed.below()))
+            staging.discard(source.missing)
+            shutil.rmtree(f"{top}/{UNFINISHED}")
+            self.warn(f"{top} has files that are intact, but may be older than the snapshot")
+
+    def _restore(self, source: Source, row: Row, earlier: list[Row]) -> Restored:
         if self.only is not None:
-            return self._restore_selection(row, self.only)
-        source, work = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}"
+            return self._restore_selection(source, row, self.only)
+        work = f"{self.root}/{RESTORING}"
         listing, aside = source.listing(), Aside(self.root)
         unfinished = rename_unfinished(listing)
         own = self._own(source, listing)
@@ -238,7 +312,12 @@ class _Job:
         plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
         torn = [found.path for found in checkpoints if found.path and not found.whole]
         plan.aside += [*self._extra(plan), *(path for path in torn if listing.get(path) is None)]
-        fetched_bytes = Staging(f"{work}/{TREE}", source, listing.index).fill(plan.staged)
+        fetched_bytes = self._stage(f"{work}/{TREE}", source, listing, plan)
+        if source.missing:  # a watch of this directory must not continue the snapshot
+            Path(self.root, INCOMPLETE).touch()
+            publish(self.root, f"{work}/{TREE}", plan, aside)
+            row = row | {"files": listing.files, "bytes": listing.size}
+            return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
         Path(self.root, PUBLISHING).touch()
         publish(self.root, f"{work}/{TREE}", plan, aside)
         backdate(self.root, plan.backdated, min(listing.index.checkpoints.values(), default=0), aside)
@@ -255,18 +334,21 @@ class _Job:
                 os.utime(self.root, ns=(listing.index.mtime_ns,) * 2)
         return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
 
-    def _restore_selection(self, row: Row, only: Selection) -> Restored:
+    def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
-        source, staged = Source(self.directory, self.name, row["snapshot"]), f"{self.root}/{RESTORING}/{SELECTED}"
+        staged = f"{self.root}/{RESTORING}/{SELECTED}"
         listing, aside = source.listing(), Aside(self.root)
         unfinished = rename_unfinished(listing)
         whole_folders = only.narrow(listing, self.name)
+        if only.names_only_files_of(listing):
+            source.missing.clear()  # a lost page of the listing has none of them
         plan = Planner(self.root, listing, self._own(source, listing)).plan()
         if not self.keep_extra:
             plan.aside += [path for path in plan.extra if path.rpartition("/")[0] in whole_folders]
-        fetched_bytes = Staging(staged, source, listing.index).fill(plan.staged)
+        fetched_bytes = self._stage(staged, source, listing, plan)
         publish(self.root, staged, plan, aside)
-        shutil.rmtree(staged)
+        if not source.missing:
+            shutil.rmtree(staged)
         row = row | {"files": listing.files, "bytes": listing.size}
         if not only.has(row["checkpoint"]):
             row |= {"checkpoint": "", "step": None}
@@ -332,6 +414,7 @@ def _locked_staging(root: str, destination: Path) -> Iterator[BinaryIO]:
             if (
                 os.path.isdir(work)
                 and not os.path.exists(f"{root}/{PUBLISHING}")
+                and not os.path.exists(f"{root}/{INCOMPLETE}")
                 and not any(_has_files(f"{work}/{tree}") for tree in (TREE, SELECTED, SAVES))
             ):
                 shutil.rmtree(work, ignore_errors=True)

@@ -236,6 +236,17 @@ class StreamView:
         may_return = self.backlog.may_return
         return all(self.copies_made(r) >= self.ctx.min_copies(r) and may_return(r.digest) for r in lacking)
 
+    def was_stored(self, index: Record) -> bool:
+        """Whether a snapshot's upload was finished. It may then have been called durable, whatever it lacks now."""
+        records = self.whole(index)
+        return records is not None and (self.backlog.is_alone or all(map(self._was_stored, records)))
+
+    def _was_stored(self, record: Record) -> bool:
+        """Whether a record's content has reached this node or another holder, or a node has reported its loss."""
+        statements = self.ctx.catalog.statements(record.digest)
+        was_retracted = any(not held.present and held.seq > record.hlc for held in statements)
+        return was_retracted or self.backlog.has_bytes(record.digest) or self.copies_made(record) > 0
+
     def best_replicated(self, indexes: Sequence[Record]) -> list[int]:
         """Return the positions of the snapshots, given newest first, that have or had more copies than all later ones.
 

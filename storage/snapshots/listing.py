@@ -10,7 +10,7 @@ import json
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any
 
 from storage.archive.tree import clamp_time_ns
@@ -44,6 +44,8 @@ class Listing:
         self.changed = False  # by more than stamps and the times of directories; the caller resets it
         self.rewritten: set[str] = set()  # files that were added or removed or have other content; likewise
         self.remounted = False  # a directory has become a mount point, or has ceased to be one; likewise
+        self.lost_pages = 0  # that `load` could not read
+        self.unconfirmed: list[Entry] = []  # files that `load` left out, because a lost page may replace or remove them
         self._users: dict[int, set[str]] = defaultdict(set)  # by part: the directories that may use it
         self._upper: list[set[str]] = []  # the paths in each stored layer but the lowest
         self._recent: set[str] | None = set()  # the paths that no stored layer has yet; None means most of them
@@ -190,13 +192,20 @@ class Listing:
     # --- loading ---
 
     @classmethod
-    def load(cls, index: Index, read: Callable[[Part], bytes]) -> Listing:
-        """Build the listing of an untrusted snapshot. `read` returns a page. Raises InvalidSnapshotError."""
+    def load(cls, index: Index, read: Callable[[Part], bytes | None]) -> Listing:
+        """Build the listing of an untrusted snapshot. Raises InvalidSnapshotError.
+
+        `read` returns a page, or None to go on without it.
+        """
         listing, upper, lowest_rows = cls(index), [], 0
         for depth, pages in enumerate(index.layers):
             paths: set[str] = set()
-            for page in pages:
-                applied = listing._apply(_rows_of(read(index.parts[page])))
+            contents = [content for page in pages if (content := read(index.parts[page])) is not None]
+            if len(contents) < len(pages):
+                listing.lost_pages += len(pages) - len(contents)
+                listing._doubt_all()
+            for content in contents:
+                applied = listing._apply(_rows_of(content))
                 paths.update(applied if depth else ())
                 lowest_rows += 0 if depth else len(applied)
             upper += [paths] if depth else []
@@ -207,6 +216,21 @@ class Listing:
                 raise InvalidSnapshotError(f"its listing refers to part {number}, which its index lacks")
         return listing
 
+    def _doubt_all(self) -> None:
+        """Remove the entries of the layers so far, and keep the files whose parts the index has in `unconfirmed`."""
+        stored = {HOLE, *self.index.parts}
+        files = (entry for entry in self.below() if entry.type == "f")
+        self.unconfirmed += [entry for entry in files if all(extent[0] in stored for extent in entry.extents)]
+        for name in list(self.folders[""]):
+            self.remove(name)
+
+    def put_with_parents(self, entry: Entry) -> None:
+        """Add an entry, and make each parent a directory. A new one is private, because its mode is unknown."""
+        for parent in accumulate(entry.path.split("/")[:-1], joined):
+            if parent not in self.folders:
+                self.put(Entry(parent, 0, "d", 0o700, entry.mtime_ns))
+        self.put(entry)
+
     def _apply(self, rows: Iterable[Any]) -> list[str]:
         paths = []
         for path, entry in map(parse, rows):
@@ -215,6 +239,8 @@ class Listing:
                 self.remove(path)
             elif path.rpartition("/")[0] in self.folders:
                 self.put(entry)
+            elif self.lost_pages:
+                self.put_with_parents(entry)
             else:
                 raise InvalidSnapshotError(f"the parent of {path[:80]!r} in its listing is not a directory")
         return paths

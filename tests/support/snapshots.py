@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from node.ipc.errors import AgentResponseError
 from node.restore import Restored, restore, workflow
 from node.restore.source import Source
 from node.watch.access import Access
@@ -19,6 +20,7 @@ from node.watch.snapshotter import Snapshotter
 from node.watch.update import Update
 from protocol.chunks import digest_of
 from protocol.effects import Inline
+from protocol.errors import Code
 from storage.blobstore.ingest import Accepted
 from storage.snapshots.index import Part
 from storage.snapshots.listing import Listing
@@ -32,6 +34,7 @@ class Watched:
         self.top, self.store = base / "outputs", Bench(base)
         self.top.mkdir()
         self.parts: dict[bytes, bytes] = {}
+        self.remains: dict[bytes, bytes] = {}  # of the parts that the agent refuses to send
         self.indexes: list[bytes] = []
         self.added: list[Accepted] = []  # by the last snapshot
         self.read: list[Part] = []  # by the last restore
@@ -82,14 +85,22 @@ class Watched:
             self.read += [part] if part else []
             source.has_ranges = self.has_ranges
             source.continuing_directories[str(self.top)] = 0
+            if part and part.digest in self.remains:
+                raise AgentResponseError("no node has it", code=Code.UNAVAILABLE)
             content = self.parts[part.digest] if part else self.indexes[int(source.snapshot)]
             if part and digest_of(content)[0] == part.digest:
                 source.hashes[part] = digest_of(content)[1].hex()
             content = content[start : end or None]
             yield from (content[at : at + 100_000] for at in range(0, len(content), 100_000))
 
+        def remains(source: Source, part: Part) -> Iterator[bytes]:
+            yield self.remains[part.digest]
+
         facts = {"node": "a", "line": "", "files": 1, "bytes": 0, "checkpoint": "", "step": None, "partial": False}
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
         self.read = []
-        with patch.object(Source, "blocks", blocks), patch.object(workflow._Job, "_ask", return_value=rows[::-1]):
+        with (
+            patch.multiple(Source, blocks=blocks, remains=remains),
+            patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
+        ):
             return restore(self.top.parent, "run", target, warn=self.warnings.append, **options)

@@ -7,6 +7,7 @@ import json
 import os
 import stat
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 
 from storage.snapshots.entries import ASIDE
@@ -69,3 +70,9 @@ def contents(top: Path, *without: str) -> dict[str, tuple[object, ...]]:
                 facts = ()
             found[str(path.relative_to(top))] = (status.st_mode, *facts)
     return found
+
+
+def files_of(top: Path, without: Collection[str] = ()) -> dict[str, bytes]:
+    """Return the content of each file below a directory, except in the directories of `spore restore`."""
+    paths = (str(path.relative_to(top)) for path in top.rglob("*") if path.is_file())
+    return {path: (top / path).read_bytes() for path in paths if not path.startswith(".spore-") and path not in without}

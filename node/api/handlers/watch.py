@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from node.agent.agent import Agent
 from node.agent.safety.snapshots import confirm_snapshot
 from node.api.downloads import Blocks, Downloads
+from node.api.remains import remains_of
 from node.api.run_history import kept_facts
 from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -143,6 +144,7 @@ class WatchHandler:
         for index in known:
             retention = kept_facts(reasons[index.key])
             rows.append({**self._described(index), "available": view.is_available(index), **retention})
+            rows[-1]["was_stored"] = rows[-1]["durable"] or view.was_stored(index)
             await asyncio.sleep(0)
         return rows
 
@@ -226,33 +228,42 @@ class WatchHandler:
         return {"name": short_name(name), "snapshot": snapshot}
 
     async def part(
-        self, name: str, snapshot: str, digest: str, user: int, start: int = 0, end: int = 0, artifact: bool = False
+        self,
+        name: str,
+        snapshot: str,
+        digest: str,
+        user: int,
+        start: int = 0,
+        end: int = 0,
+        artifact: bool = False,
+        damaged: bool = False,
     ) -> tuple[PartHeader, Blocks]:
         """Stream a part of a snapshot, or its index if `digest` is empty. It is read from its holders if needed.
 
         With `end`, only that range is sent, and the client must verify it unless the response has a `blake3`.
         """
         if artifact:
-            return await self._part_of_artifact(called(name).rstrip("/"), snapshot, digest, start, end)
-        index = self._readable(name, snapshot, user)
-        record = self._part_of(stream_of(name), index, digest) if digest else index
+            record = self._part_of_artifact(called(name).rstrip("/"), snapshot, digest)
+        else:
+            index = self._readable(name, snapshot, user)
+            record = self._part_of(stream_of(name), index, digest) if digest else index
         span = _span_in(record, start, end)
-        facts: PartHeader = {"size": record.size, "blake3": ""}
-        if not digest:
+        facts: PartHeader = {"size": record.size, "blake3": "", "ranges": True}
+        if damaged:
+            return facts, remains_of(self.agent, record)
+        if not (digest or artifact):
             own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
-            facts |= {"continuing_directories": self.agent.watches.continuing(name, index), "ranges": True}
-        download = await self._downloads.open(record, [span], client_verifies=bool(end))
+            facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
+        download = await self._downloads.open(record, [span], client_verifies=bool(end) and not artifact)
         return facts | {"blake3": record.blake3.hex() if download.is_verified else ""}, download.blocks
 
     @cached_property
     def _downloads(self) -> Downloads:
         return Downloads(self.agent)
 
-    async def _part_of_artifact(
-        self, stream: str, snapshot: str, digest: str, start: int, end: int
-    ) -> tuple[PartHeader, Blocks]:
-        """Stream a part of a directory of many files, or a live file's segment, which outlives its snapshots."""
+    def _part_of_artifact(self, stream: str, snapshot: str, digest: str) -> Record:
+        """Find a part of a directory of many files, or a live file's segment, which outlives its snapshots."""
         position = Position.parse(snapshot)
         index = self.agent.core.streams.at(stream, position) if position else None
         record = None
@@ -264,8 +275,7 @@ class WatchHandler:
                 record = next((each for each in sharers if _is_segment_of(stream, each)), None)
         if record is None:
             raise ApiError(f"this version of {stream} is no longer kept", code=Code.SUPERSEDED)
-        download = await self._downloads.open(record, [_span_in(record, start, end)])
-        return {"size": record.size, "blake3": record.blake3.hex(), "ranges": True}, download.blocks
+        return record
 
     def _readable(self, name: str, snapshot: str, user: int) -> Record:
         position = Position.parse(snapshot)

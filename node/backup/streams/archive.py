@@ -12,6 +12,7 @@ import io
 import secrets
 import time
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -174,7 +175,7 @@ class StreamReader:
         if bundle[0] != key:
             bundle = self._bundle = key, _unpack(self._content(inventory.objects[key]) or b"")
         content = bundle[1].get(record.digest.hex())
-        if content is None or len(content) != record.size:
+        if content is None:
             raise BucketError(f"{self.folder}{key} is damaged: it lacks {record.digest.hex()}")
         write(memoryview(content))
 
@@ -275,11 +276,12 @@ def is_void(marker: str, seconds: float = MARKER_SECONDS) -> bool:
 
 
 def _unpack(bundle: bytes) -> dict[str, bytes]:
+    """Return the members of a tar. A damaged header costs only its own member, and the last one may be truncated."""
     import tarfile
 
-    try:
-        with tarfile.open(fileobj=io.BytesIO(bundle), mode="r:") as tar:
-            files = (member for member in tar if member.isreg() and member.size <= BUNDLED_BYTES_MAX)
-            return {each.name: bundle[each.offset_data : each.offset_data + each.size] for each in files}
-    except tarfile.TarError:
-        return {}
+    members: dict[str, bytes] = {}
+    with suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(bundle), mode="r:", ignore_zeros=True) as tar:
+        for each in tar:
+            if each.isreg() and each.size <= BUNDLED_BYTES_MAX:
+                members[each.name] = bundle[each.offset_data : each.offset_data + each.size]
+    return members

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -23,6 +23,7 @@ from node.backup.uploaders import UploaderSet
 from node.backup.verified_cache import VerifiedCache
 from node.objectstore.values import BucketError, ObjectMissingError
 from protocol.backoff import backoff
+from protocol.chunks import CHUNK_BYTES
 from protocol.composites import is_index, position_of, retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
@@ -460,6 +461,21 @@ class BucketStreams:
                 raise
 
         return read
+
+    async def remains(self, record: Record) -> AsyncIterator[bytes]:
+        """Yield a part's unverified bytes, even if its object has the wrong size. Raises BucketError."""
+        sending = self._uploads.sending
+        reader = await self._reader(called(record.name), fresh=False)
+        info = reader.inventory.objects.get(part_key(record.digest))
+        content = bytearray()
+        if info is None:  # it may be in a bundle
+            await sending.run(partial(reader.read, record, content.extend))
+            yield bytes(content)
+            return
+        for offset in range(0, info.size, CHUNK_BYTES):
+            await sending.run(partial(sending.target.read, info, content.extend, offset, offset + CHUNK_BYTES))
+            yield bytes(content)
+            content.clear()
 
     async def _download(self, record: Record) -> None:
         stream, sending = called(record.name), self._uploads.sending

@@ -109,7 +109,12 @@ def _restore(name: str, output: str | None, version: str, directory: Path, as_js
     if os.path.lexists(target) and not (target.is_dir() and set(os.listdir(target)) <= {RESTORING}):
         message = f"{target} already exists; name a new directory with -o, or update it with {advice}"
         raise CommandError(message, EXIT_USAGE, code=Code.CONFLICT)
-    done = restore(directory, name, target, warn=lambda text: click.echo(f"spore: warning: {plain(text)}", err=True))
+
+    def warn(text: str) -> None:
+        click.echo(f"spore: warning: {plain(text)}", err=True)
+
+    done = restore(directory, name, target, salvage=True, warn=warn)
+    done.require_whole(warn)
     if as_json:
         print_json(
             {"name": name, "snapshot": done.snapshot, "size": done.bytes, "files": done.files, "path": str(target)}

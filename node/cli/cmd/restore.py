@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -15,6 +15,9 @@ from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import DIRECTORY
 from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
 from protocol.errors import Code
+
+if TYPE_CHECKING:
+    from node.restore import Restored
 
 NAMED_MAX = 3
 
@@ -63,7 +66,8 @@ def restore(
     """Recreate a run or a watched directory from a snapshot.
 
     PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Local
-    files that differ are moved to PATH/.spore-aside. Other options list, hold and roll back snapshots.
+    files that differ are moved to PATH/.spore-aside. If files are damaged or missing, it restores the others and
+    exits 1. Other options list, hold and roll back snapshots.
     """
     choice = Choice(parse_moment(at), node, snapshot)
     _check_options(path, choice, listing, rollback, hold, release)
@@ -161,7 +165,12 @@ def _restore(
     result = RunSaves(directory, name).restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
     if as_json:
         print_json(asdict(result) | {"path": str(target)})
-        return
+    else:
+        _print_restored(result, target)
+    result.require_whole(_warn)
+
+
+def _print_restored(result: "Restored", target: Path) -> None:
     amount = f"{counted(result.files, 'file')}, {in_bytes(result.bytes)}"
     source = f"as on {plain(result.node)} at {moment(result.time)}"
     print(f"{target}  {amount}, {source}; read {in_bytes(result.fetched_bytes)}")

@@ -104,6 +104,8 @@ class RestoreResult(SnapshotName):
     set_aside: list[str]
     aside: str  # the directory that those files were moved to
     kept: list[str]  # local data that stays although it differs from the snapshot
+    missing: dict[str, str]  # why each of these paths was not restored; `*` stands for files whose names are lost
+    older: list[str]  # if paths are missing: the older snapshots that have no known damage
 
 
 class Removable(TypedDict):

@@ -43,6 +43,7 @@ class Retention(TypedDict):
 
 class SnapshotRow(SnapshotFields, Retention):
     available: bool
+    was_stored: NotRequired[bool]  # its upload was finished, so parts that it lacks now were lost afterwards
 
 
 class ListedSnapshot(SnapshotRow):

@@ -14,8 +14,8 @@ from functools import partial
 from node.ipc.errors import CommandError
 from node.restore import set_aside_torn
 from node.restore.publication import Aside
-from node.restore.source import Source
-from node.restore.workflow import LOCAL_CODES, discard_staged
+from node.restore.source import LOCAL_CODES, Source
+from node.restore.workflow import discard_staged
 from node.run.hosts import own_steps, plain_checkpoints
 from node.run.hosts.rendezvous import TEXT_MAX, Note, Rendezvous
 from node.run.hosts.resume_point import Chooser, ResumePoint

@@ -80,7 +80,7 @@ class RunSaves:
         """
         is_current = at is None and not (node or snapshot)
         step = self.current() if is_current else self.with_id(snapshot)
-        options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn}
+        options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn, "salvage": True}
         if not step:  # a save always comes with the current snapshot
             options |= {"at": at, "node": node, "snapshot": snapshot}
         if only is not None:
