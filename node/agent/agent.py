@@ -16,6 +16,7 @@ from random import SystemRandom
 
 from node.agent import guest_access, periodic, trash
 from node.agent.alerts import Alerts
+from node.agent.catalog import CatalogKeeper
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.metrics import Metrics
@@ -105,6 +106,7 @@ class Agent(AgentContext):
         self.enrollment = Enrollment(self, self.machine, self.change_fleet)
         self.executor.on_document = self.enrollment.on_document
         self.limits = Limits(self)
+        self.catalog = CatalogKeeper(self)
         self.runs = RunLeases(self)
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
@@ -131,6 +133,8 @@ class Agent(AgentContext):
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
         periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
+        self.committer.describe = self.catalog.describe
+        self.spawn(self.persist(self.catalog.write_catalog), permanent="periodic: write_catalog")
         self.spawn(self.committer.run(), permanent="the group committer")
         self.spawn(self._watch_store(), permanent="the store monitor")
         self.scrubber = Scrubber(self)
@@ -139,7 +143,7 @@ class Agent(AgentContext):
             self.spawn(self.persist(work, self), permanent=f"periodic: {work.__name__}")
         self.spawn(self.persist(self.external.copy_outside), permanent="periodic: copy_outside")
         self.committer.on_committed = self.external.buckets.on_committed
-        self.executor.tables.on_records = self.external.buckets.on_many_records
+        self.executor.tables.on_records = self._on_many_records
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
         await self.live.start()
@@ -154,6 +158,10 @@ class Agent(AgentContext):
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)
         self.perform(f.SetTimer("tick", self.now_ms() + FIRST_TICK_MS))
+
+    def _on_many_records(self) -> None:
+        self.external.buckets.on_many_records()
+        self.catalog.invalidate()
 
     async def want(self, record: Record) -> Reason:
         why = await super().want(record)
@@ -197,6 +205,7 @@ class Agent(AgentContext):
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
         self.stage = Stage.MANIFEST
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
+        await self.catalog.open()
         self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
         size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
         segment = min(64 << 20, size_max // 4)
@@ -429,6 +438,7 @@ class Agent(AgentContext):
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.threads.shutdown(wait=True, cancel_futures=True)
         self.writer.shutdown(wait=True)
+        self.catalog.close()
         if self.stage >= Stage.BLOBSTORE:
             await asyncio.to_thread(self.blobstore.close)
         if self.stage >= Stage.WAL:

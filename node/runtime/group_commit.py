@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor
 from contextlib import suppress
 
@@ -58,6 +58,7 @@ class GroupCommitter:
         self._refused_at = self._waiting_since = float("-inf")
         self._wake = asyncio.Event()
         self.on_committed: Callable[[list[Batch]], None] = lambda batches: None  # called after the core's `Durable`
+        self.describe: Callable[[list[Batch]], Awaitable[None]] | None = None  # before `Durable`; it never raises
         self.groups = 0
         self.effects = 0
 
@@ -136,6 +137,8 @@ class GroupCommitter:
                 ids = await asyncio.get_running_loop().run_in_executor(self._writer, self._write_logs, logs, released)
             if batches:
                 refused = (await self.manifest.apply(batches)).quarantined
+                if self.describe is not None:
+                    await self.describe(batches)
         except asyncio.CancelledError:
             raise
         except Exception as error:  # nothing of this group is durable; continue with the next group

@@ -235,6 +235,9 @@ class ManifestReader:
     def places(self, digest: Digest) -> tuple[Place, ...]:
         return tuple(map(place_of, self._rows(_PLACES, digest)))
 
+    def stores(self, digest: Digest) -> bool:
+        return bool(self._rows("SELECT 1 FROM places WHERE digest = ? LIMIT 1", digest))
+
     def place(self, path: str) -> Place | None:
         rows = self._rows(_PLACE, path)
         return place_of(rows[0]) if rows else None

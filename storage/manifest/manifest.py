@@ -66,6 +66,10 @@ _SCAN = (
 _RECORD_PAGE = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE (name, hlc, origin) > (?, ?, ?) ORDER BY name, hlc, origin LIMIT ?"
 )
+_DESCRIBED_PAGE = (
+    f"SELECT {RECORD_COLUMNS} FROM records WHERE (name, hlc, origin) > (?, ?, ?) AND (name GLOB 'spore*' "
+    "OR state <> 0 OR EXISTS (SELECT 1 FROM places WHERE digest = records.digest)) ORDER BY name, hlc, origin LIMIT ?"
+)
 _HOLDING_PAGE = (
     f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE (digest, node, store) > (?, ?, ?) "
     "ORDER BY digest, node, store LIMIT ?"
@@ -207,6 +211,10 @@ class Manifest(ManifestReader):
             if row[RECORD_WIDTH] is not None:
                 page[-1][1].append(holding_of(row[RECORD_WIDTH:]))
         return tuple((record, tuple(holdings)) for record, holdings in page[:limit]), len(page) <= limit
+
+    async def described_records(self, after: tuple[str, int, str], limit: int) -> tuple[Record, ...]:
+        """Return a page of records for the root's catalog. It leaves out the files that only other nodes store."""
+        return tuple(map(record_of, await self._all(_DESCRIBED_PAGE, (*after, limit))))
 
     async def rows_pages(self, page_rows: int = PAGE_ROWS_MAX) -> AsyncIterator[Rows]:
         """Yield all committed rows in pages, including withdrawn holdings.

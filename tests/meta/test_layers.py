@@ -77,6 +77,7 @@ LAYERS = {
         transfer watch
         directories
         backup
+        reader
         agent
         api
         dashboard

@@ -1,0 +1,208 @@
+"""Writes the root's catalog, so that the root can be read without the manifest. `node.reader.catalog` has the format.
+
+Each commit is appended to this node's journal. After a start or a write error, and when most lines are outdated, the
+keeper copies the manifest's rows into a new journal. A failing root delays no commit for long, and fails none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+
+from node.reader import catalog
+from node.runtime.context import DISK_ERRORS, AgentContext
+from protocol.composites import RETIRED
+from protocol.holds import HELD
+from protocol.names import INDEX_KIND, PART_KIND
+from protocol.streams.leases import LEASES
+from protocol.streams.trash import DELETED
+from protocol.values import NO_DIGEST, Batch, Rows, State
+from storage.blobstore.safe_paths import ensure_folder
+from storage.errors import StoreError
+from storage.files import FileLayer, opened
+from storage.manifest.manifest import START
+
+FACT = "catalog"  # the names of the journals that have nothing which this manifest lacks
+# A journal has all of these records. It has another record only if the root stores its content, or it is a tombstone.
+STREAM_RECORDS = (f"{INDEX_KIND}/", f"{PART_KIND}/", f"{RETIRED}/", f"{HELD}/", f"{DELETED}/", LEASES)
+PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
+APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
+SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
+GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
+WAITING_LINES_MAX = 50_000  # while the root hangs; beyond that, a rewrite replaces them
+
+
+class CatalogKeeper:
+    """Call `open` before the first commit, `write_catalog` as a task, and `close` at the end."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._files = FileLayer()
+        self._threads = ThreadPoolExecutor(2, thread_name_prefix="catalog")  # an append does not wait for a sync
+        self._covered: set[str] = set()
+        self._uncovered: list[str] = []
+        self._name = ""  # of the journal that receives appends
+        self._is_whole = False  # it has received all of the manifest's rows
+        self._is_stale = True  # it has missed a change
+        self._size_bytes = self._size_bytes_max = 0
+        self._serials = count(1)  # the rows of a rewrite have 0, so every later change outranks them
+        self._waiting: list[bytes] = []
+        self._appending = asyncio.Lock()
+        self._append_task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+
+    async def open(self) -> None:
+        """Find the journals that this manifest has written, and is not behind. Only those may be deleted."""
+        context = self._context
+        written = (context.manifest.fact(FACT) or "").split()
+        for name in await context.in_thread(catalog.journal_names, context.store.root):
+            journal, _ = await context.in_thread(catalog.read_journal, context.store.root, name, True)
+            if name in written and journal.last_hlc <= context.manifest.last_hlc():
+                self._covered.add(name)
+            else:
+                self._uncovered.append(name)
+
+    def uncovered(self) -> list[str]:
+        """Return the journals that may describe content which the manifest lacks, including those of root peers."""
+        return [name for name in self._uncovered if name not in self._covered]
+
+    def invalidate(self) -> None:
+        """Have the journal rewritten, because the manifest has changed without `describe`."""
+        self._is_stale = True
+        self._waiting.clear()
+        self._changed.set()
+
+    async def describe(self, batches: Sequence[Batch]) -> None:
+        """Append committed batches before anyone is told about them."""
+        try:
+            entries = [entry for batch in batches for entry in self._entries_of(batch)]
+            entries += set(self._versions_at(batches)).difference(entries)
+            self._waiting += [catalog.encode_line(next(self._serials), entry) for entry in entries]
+        except Exception:  # the commit has succeeded, even if the manifest is now unreadable or has quarantined a row
+            self.invalidate()
+        if not (self._waiting and self._name):
+            return
+        if len(self._waiting) > WAITING_LINES_MAX:
+            self.invalidate()
+        if self._append_task is None or self._append_task.done():
+            self._append_task = asyncio.create_task(self._append_waiting())
+            await asyncio.wait([self._append_task], timeout=APPEND_SECONDS_MAX)
+
+    def _entries_of(self, batch: Batch) -> Iterator[str]:
+        yield from map(catalog.dropped_entry, batch.forget_records)
+        yield from map(catalog.file_entry, batch.forget_places)
+        for record in batch.rows.records:
+            is_needed = record.name.startswith(STREAM_RECORDS) or record.state is not State.LIVE
+            if is_needed or (record.digest != NO_DIGEST and self._context.manifest.stores(record.digest)):
+                yield catalog.record_entry(record)
+        for place in batch.places:
+            yield catalog.file_entry(place.path, place.digest)
+
+    def _versions_at(self, batches: Sequence[Batch]) -> Iterator[str]:
+        """Describe the plain versions whose content has arrived, because their records may have come earlier."""
+        for digest in {place.digest for batch in batches for place in batch.places} - {NO_DIGEST}:
+            for record in self._context.manifest.sharers(digest):
+                if not record.name.startswith(STREAM_RECORDS):
+                    yield catalog.record_entry(record)
+
+    async def _append_waiting(self) -> None:
+        try:
+            while self._waiting:
+                lines = self._waiting
+                self._waiting = []
+                await self._append(lines)
+        except DISK_ERRORS:  # the rewrite reports the error if it lasts
+            self.invalidate()
+        self._changed.set()
+
+    async def _append(self, lines: Iterable[bytes]) -> None:
+        writer = catalog.writer_entry(self._context.fleet.cluster, self._context.manifest.last_hlc())
+        content = b"".join([*lines, catalog.encode_line(0, writer)])
+        async with self._appending:
+            await self._in_thread(self._write, content)
+        self._size_bytes += len(content)
+
+    async def write_catalog(self) -> None:
+        """Rewrite and sync the journal as needed, until cancelled. Raises disk errors, and may be called again."""
+        self._is_stale = True
+        while True:
+            self._changed.clear()
+            if self._is_stale or self._size_bytes > self._size_bytes_max:
+                await self._rewrite()
+            else:
+                await self._in_thread(self._sync, 1)
+            await asyncio.sleep(SYNC_SECONDS)
+            await self._changed.wait()
+
+    async def _rewrite(self) -> None:
+        """Write a new journal, and then delete the covered ones. An attempt after a failure reuses its files."""
+        manifest = self._context.manifest
+        is_retry = self._name and not self._is_whole
+        name = self._name if is_retry else f"{self._context.node}+{secrets.token_hex(8)}"
+        self._covered.add(name)
+        await manifest.set_fact(FACT, " ".join(sorted(self._covered)))
+        async with self._appending:
+            self._name = name
+            self._is_whole = self._is_stale = False
+            self._size_bytes = 0
+            await self._in_thread(self._create)
+        async for entries in self._pages():
+            await self._append(catalog.encode_line(0, entry) for entry in entries)
+        await self._in_thread(self._sync, len(catalog.COPIES))
+        self._is_whole = True
+        self._size_bytes_max = 2 * self._size_bytes + GROWTH_BYTES_MIN
+        replaced = self._covered - {name}
+        await self._in_thread(self._delete, replaced)
+        self._covered -= replaced
+
+    async def _pages(self) -> AsyncIterator[list[str]]:
+        manifest = self._context.manifest
+        after = START
+        while records := await manifest.described_records(after, PAGE_ROWS):
+            yield list(self._entries_of(Batch(Rows(records))))
+            after = records[-1].key
+        path = ""
+        while places := await manifest.queries.places(path, PAGE_ROWS):
+            yield list(self._entries_of(Batch(places=places)))
+            path = places[-1].path
+
+    def close(self) -> None:
+        if self._append_task is not None:
+            self._append_task.cancel()
+        self._threads.shutdown(wait=False)
+
+    async def _in_thread(self, work: Callable[..., None], *arguments: object) -> None:
+        await self._context.loop.run_in_executor(self._threads, work, *arguments)
+
+    # --- in a thread ---
+
+    def _create(self) -> None:
+        store = self._context.store
+        if trouble := store.trouble(self._files):
+            raise StoreError(trouble)
+        ensure_folder(self._files, store.root / catalog.CATALOG)
+        for path in catalog.copies_of(store.root, self._name):
+            self._files.close(self._files.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW))
+        self._files.fsync_dir(store.root / catalog.CATALOG)
+
+    def _write(self, content: bytes) -> None:
+        """Append to both copies. They are opened each time, which notices a deletion, and lets the disk unmount."""
+        for path in catalog.copies_of(self._context.store.root, self._name):
+            with opened(self._files, path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW) as fd:
+                self._files.writev(fd, [content])
+
+    def _sync(self, copies: int) -> None:
+        for path in catalog.copies_of(self._context.store.root, self._name)[:copies]:
+            with opened(self._files, path, os.O_WRONLY | os.O_NOFOLLOW) as fd:
+                self._files.fdatasync(fd)
+
+    def _delete(self, names: Iterable[str]) -> None:
+        for name in names:
+            for path in catalog.copies_of(self._context.store.root, name):
+                with suppress(FileNotFoundError):
+                    self._files.unlink(path)

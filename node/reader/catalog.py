@@ -1,0 +1,136 @@
+"""The format of `.spore/catalog/`, in which a root describes its content. docs/internals/formats.md specifies it.
+
+A *journal* mirrors some rows of one node's manifest, and is stored twice. Each line has a checksum and a serial number.
+The highest number decides about a row, so the intact lines of both copies can be read in any order.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from node.backup.ssh_index import note, noted
+from protocol.names import OWN_FOLDER
+from protocol.values import NO_DIGEST, Digest, Hlc, Record, RecordKey
+from protocol.wire.fields import WireError
+from protocol.wire.rows import pack_record, unpack_record
+
+CATALOG = f"{OWN_FOLDER}/catalog"
+COPIES = (".a", ".b")
+FORMAT = 1
+LINE_BYTES_MAX = 64 << 10  # a record with the longest name and metadata has 20 KiB if every byte is escaped
+_FILE_NAME = re.compile(r"(.+\+[0-9a-f]{16})\.[ab]")
+_MALFORMED = (ValueError, TypeError, KeyError, OverflowError, RecursionError, WireError)
+
+
+def record_entry(record: Record) -> str:
+    return f"record {note(record)}"
+
+
+def dropped_entry(key: RecordKey) -> str:
+    return f"dropped {json.dumps(key)}"
+
+
+def file_entry(path: str, digest: Digest = NO_DIGEST) -> str:
+    """State the content at a path below the root. `NO_DIGEST` means that the path no longer has any."""
+    return f"file {json.dumps([path, digest.hex()])}"
+
+
+def writer_entry(cluster: str, last_hlc: Hlc) -> str:
+    """Return the entry that ends every append."""
+    return f"writer {json.dumps([FORMAT, cluster, last_hlc])}"
+
+
+def encode_line(serial: int, entry: str) -> bytes:
+    text = f"{serial} {entry}".encode()
+    return b"%08x %b\n" % (zlib.crc32(text), text)
+
+
+@dataclass(slots=True)
+class Journal:
+    """The result of the lines that were applied so far."""
+
+    cluster: str = ""
+    last_hlc: Hlc = 0  # of the writer's manifest, at the last append
+    records: dict[RecordKey, Record] = field(default_factory=dict)
+    files: dict[str, Digest] = field(default_factory=dict)  # by path below the root
+    _serials: dict[RecordKey | str, int] = field(default_factory=dict)
+
+    def apply(self, lines: Iterable[bytes]) -> bool:
+        """Apply the valid lines. Return whether all were valid, apart from a last one that was cut off."""
+        is_intact = True
+        for line in lines:
+            try:
+                self._apply(line.rstrip(b"\r\n"))
+            except _MALFORMED:
+                is_intact &= not line.endswith(b"\n")
+        return is_intact
+
+    def _apply(self, line: bytes) -> None:
+        checksum, text = line.split(b" ", 1)
+        if int(checksum, 16) != zlib.crc32(text):
+            raise ValueError("wrong checksum")
+        number, kind, value = text.decode().split(" ", 2)
+        serial = int(number)
+        if kind == "record":
+            record = noted(value)
+            if record is None:
+                raise ValueError("malformed record")
+            self._set(self.records, record.key, unpack_record(pack_record(record)), serial)
+        elif kind == "dropped":
+            self._set(self.records, RecordKey(*json.loads(value)), None, serial)
+        elif kind == "file":
+            path, stated = json.loads(value)
+            digest = bytes.fromhex(stated)
+            self._set(self.files, str(path), None if digest == NO_DIGEST else digest, serial)
+        elif kind == "writer":
+            _, self.cluster, last_hlc = json.loads(value)[:3]
+            self.last_hlc = max(self.last_hlc, int(last_hlc))
+
+    def _set(self, table: dict[Any, Any], key: RecordKey | str, value: object, serial: int) -> None:
+        if serial < self._serials.get(key, 0):
+            return
+        self._serials[key] = serial
+        if value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
+
+
+def journal_names(root: Path) -> list[str]:
+    """Return the names of a root's journals, which are `NODE+ID`. Raises OSError."""
+    with suppress(FileNotFoundError):
+        matches = map(_FILE_NAME.fullmatch, os.listdir(root / CATALOG))
+        return sorted({match[1] for match in matches if match})
+    return []
+
+
+def copies_of(root: Path, name: str) -> list[Path]:
+    return [root / CATALOG / f"{name}{suffix}" for suffix in COPIES]
+
+
+def read_journal(root: Path, name: str, only_end: bool = False) -> tuple[Journal, list[Path]]:
+    """Return a journal, and its copies that are damaged or missing. `only_end` suffices for `last_hlc`."""
+    journal = Journal()
+    damaged = []
+    for path in copies_of(root, name):
+        is_intact = False
+        with suppress(OSError), path.open("rb") as file:
+            if only_end:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES_MAX))
+            is_intact = journal.apply(_lines(file))
+        if not is_intact:
+            damaged.append(path)
+    return journal, damaged
+
+
+def _lines(file: BinaryIO) -> Iterator[bytes]:
+    while line := file.readline(LINE_BYTES_MAX):
+        yield line

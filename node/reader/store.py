@@ -1,0 +1,176 @@
+"""Combines the records and the content of roots, copies of roots, and downloaded backups."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from node.backup.ssh_index import FILE, noted, remote_name
+from node.backup.streams import layout
+from node.reader.catalog import Journal, journal_names, read_journal
+from node.reader.content import Copy, members_of
+from protocol.errors import Code, SporeError
+from protocol.names import NOT_PARTS, OWN_FOLDER, PRIVATE_FOLDERS, path_key
+from protocol.values import Digest, Record, RecordKey, State
+
+# Content that an agent has set aside may still complete a snapshot.
+SPARE_FOLDERS = (f"{OWN_FOLDER}/trash", f"{OWN_FOLDER}/quarantine")
+STORE_MARKS = (f"{OWN_FOLDER}/store", f"{OWN_FOLDER}/versions", layout.STREAMS, FILE)
+_DIGEST = re.compile(r"[0-9a-f]{64}")
+_NOT_CONTENT = (".json", ".listing", ".deleted")
+
+
+class NoStoreError(SporeError):
+    """A directory is neither a root nor a backup."""
+
+    code = Code.NOT_FOUND
+
+
+def root_in(directory: Path) -> Path:
+    """Accept a root or a backup, its `.spore`, or a data directory with the default root. Raises NoStoreError."""
+    candidates = [directory, directory / "files"]
+    if directory.name == OWN_FOLDER:
+        candidates.append(directory.parent)
+    for root in candidates:
+        if any(os.path.exists(root / mark) for mark in STORE_MARKS):
+            return root
+    raise NoStoreError(
+        f"{directory} has no {OWN_FOLDER} directory that this user can read; name a node's root or a downloaded "
+        "backup, and copy it with its hidden files"
+    )
+
+
+class Reader:
+    """What some directories store. The constructor lists them, and raises only NoStoreError."""
+
+    def __init__(self, directories: Iterable[Path]) -> None:
+        self.roots = [root_in(directory) for directory in directories]
+        self.records: dict[RecordKey, Record] = {}  # with tombstones and control records
+        self.journals: list[Journal] = []
+        self.expected: dict[Digest, Path] = {}  # the content that a description places in these directories
+        self.unexplained: set[Digest] = set()  # stored content that no record names
+        self.troubles: dict[Path, str] = {}  # descriptions that are damaged, and directories that cannot be listed
+        self._copies: dict[Digest, dict[Copy, None]] = {}
+        self._intact: dict[Copy, bool] = {}
+        self._removed: set[Digest] = set()  # of the snapshots that a backup marks as deleted
+        for root in self.roots:
+            self._read_root(root)
+            self._read_backup(root)
+        self.unexplained -= {record.digest for record in self.records.values()} | self._removed
+
+    def add(self, root: Path, records: Iterable[Record], files: Mapping[str, Digest]) -> None:
+        """Add records, and the digests at some paths below a root. A path that leaves the root is ignored."""
+        for record in records:
+            if record.state is not State.LIVE or record.key not in self.records:
+                self.records[record.key] = record
+            self.unexplained.discard(record.digest)
+        for path, digest in files.items():
+            if "\0" in path or not NOT_PARTS.isdisjoint(path.removesuffix("/").split("/")):
+                continue
+            self.expected[digest] = root / path
+            self._add_copy(root, root / path, digest)
+            link = root / OWN_FOLDER / "links" / path_key(path)  # outlives a replica that a user has deleted
+            self._add_copy(root, link / digest.hex() if path.endswith("/") else link, digest)
+
+    def copies(self, digest: Digest) -> list[Copy]:
+        """Return the files that should have some content. They are not verified."""
+        return list(self._copies.get(digest, ()))
+
+    def intact(self, digest: Digest) -> Copy | None:
+        """Return a copy whose hash is right. Each copy is hashed once."""
+        for copy in self.copies(digest):
+            if copy not in self._intact:
+                self._intact[copy] = copy.is_intact()
+            if self._intact[copy]:
+                return copy
+        return None
+
+    def _add_copy(self, root: Path, path: Path, digest: Digest) -> None:
+        if os.path.isfile(path):
+            self._note(Copy(digest, path))
+        elif os.path.isdir(path):
+            self._note(Copy(digest, path, listing=root / OWN_FOLDER / "folders" / f"{digest.hex()}.json"))
+
+    def _note(self, copy: Copy) -> None:
+        self._copies.setdefault(copy.digest, {})[copy] = None
+
+    def _read_root(self, root: Path) -> None:
+        for folder in (*PRIVATE_FOLDERS, *SPARE_FOLDERS):
+            for path in self._entries(root / folder):
+                named = _DIGEST.search(path.name)
+                if named is None or path.name.endswith(_NOT_CONTENT):
+                    continue
+                digest = bytes.fromhex(named[0])
+                self._add_copy(root, path, digest)
+                if folder in PRIVATE_FOLDERS:
+                    self.unexplained.add(digest)
+        with self._reading(root):
+            for name in journal_names(root):
+                journal, damaged = read_journal(root, name)
+                self.troubles |= dict.fromkeys(damaged, "this copy of the catalog is damaged or missing")
+                self.journals.append(journal)
+                self.add(root, journal.records.values(), journal.files)
+
+    def _read_backup(self, root: Path) -> None:
+        for folder in self._entries(root / layout.STREAMS):
+            for below, read in (
+                (layout.PARTS, self._read_part),
+                (layout.SNAPSHOTS, self._read_document),
+                (layout.CONTROLS, self._read_control),
+            ):
+                for path in self._entries(folder / below):
+                    with self._reading(path):
+                        read(path)
+        with self._reading(root / FILE), (root / FILE).open(encoding="utf-8", errors="replace", newline="\n") as lines:
+            records = list(filter(None, map(noted, lines)))
+            self.add(root, records, {remote_name(each): each.digest for each in records if each.state is State.LIVE})
+
+    def _read_part(self, path: Path) -> None:
+        copies: Iterable[Copy] = ()
+        if _DIGEST.fullmatch(path.name):
+            copies = [Copy(bytes.fromhex(path.name), path)]
+        elif path.suffix == ".tar":
+            copies = members_of(path)
+        for copy in copies:
+            self._note(copy)
+            self.unexplained.add(copy.digest)
+
+    def _read_document(self, path: Path) -> None:
+        if not path.name.endswith(layout.DOCUMENT):
+            return
+        snapshot = layout.decode(path.read_bytes(), {})
+        if snapshot is None:
+            self.troubles[path] = "this description of a snapshot is damaged or in a later format"
+        elif os.path.exists(f"{path}{layout.REMOVED}"):
+            self._removed.update(record.digest for record in snapshot.records)
+        else:
+            self.records |= {record.key: record for record in (*snapshot.ancestry, *snapshot.records)}
+            self.expected |= {
+                record.digest: path.parent.parent / snapshot.key_of(record) for record in snapshot.records
+            }
+
+    def _read_control(self, path: Path) -> None:
+        record = layout.decode_control(layout.CONTROLS + path.name, path.read_bytes())
+        if record is None:
+            self.troubles[path] = "this hold or state of a run is damaged"
+        else:
+            self.records[record.key] = record
+
+    def _entries(self, folder: Path) -> list[Path]:
+        """List a directory, without the hidden files that file managers and copy programs add."""
+        with self._reading(folder):
+            return [folder / name for name in sorted(os.listdir(folder)) if not name.startswith(".")]
+        return []
+
+    @contextmanager
+    def _reading(self, path: Path) -> Iterator[None]:
+        """Note a read error, and go on with the next file."""
+        try:
+            yield
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except OSError as error:
+            self.troubles[path] = f"it cannot be read: {error.strerror}"
