@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from node.agent.agent import Agent
 from node.api.downloads import Blocks
-from protocol.chunks import CHUNK_BYTES
+from node.bulk.holder_reads import ChunkLists
 from protocol.errors import SporeError
 from protocol.values import Record
-from storage.blobstore.remains import open_remains
 
 
 async def remains_of(agent: Agent, record: Record) -> Blocks:
-    """Yield what this node's root has of a part, or else one of its buckets. That may be nothing."""
-    file = await asyncio.to_thread(open_remains, agent.store.own, record.digest)
-    if file is not None:
-        with file, suppress(OSError):
-            while block := await asyncio.to_thread(file.read, CHUNK_BYTES):
-                yield block
-        return
+    """Yield what is left of a part in this node's root, on a former holder, or in a bucket. That may be nothing."""
+    holders = {held.node for held in agent.core.ctx.catalog.statements(record.digest)} - {agent.node}
+    reads = agent.transfers.holder_reads(ChunkLists())
+    readers = [partial(agent.blobstore.remains, record.digest)]
+    readers += [partial(reads.remains, record, node) for node in sorted(holders) if agent.core.members.is_alive(node)]
+    for read in readers:
+        offset = 0
+        while offset < record.size and (block := await asyncio.to_thread(read, offset)):
+            offset += len(block)
+            yield block
+        if offset:
+            return
     for uploads in agent.external.buckets.taking(record):
         with suppress(SporeError):
             async for block in uploads.streams.remains(record):

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from node.bulk.client import CircuitOpenError, Connection, Connections, Job
 from node.bulk.compression import ACCEPTED
-from node.bulk.http1 import HASH_ONLY_HEADER, Body, Head
+from node.bulk.http1 import HASH_ONLY_HEADER, BadHeadError, Body, Head
 from node.bulk.range_reader import BadDataError, SourceFailedError, get_leaves, require
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, list_matches, root_digest
@@ -101,6 +101,15 @@ class HolderReads:
         except SourceFailedError:
             return None
         return content if stated == chunk_digest(content) else None
+
+    def remains(self, record: Record, node: NodeId, offset: int) -> bytes:
+        """Download up to a chunk of a node's damaged copy, unverified. Returns b"" if it sends none."""
+        with self._lock:
+            holder = self._holders[node]
+        try:  # the damage may have opened the circuit breaker, which a fresh connection skips
+            return self._request(node, holder, partial(_get_remains, record, offset), fresh=True)
+        except (StreamBrokenError, SourceFailedError, BadHeadError):
+            return b""
 
     def streams_wanted(self) -> int:
         """Return how many connections fill the longest link to the holders that were asked so far."""
@@ -205,6 +214,12 @@ class HolderReads:
                 _, leaves = self._from_any(record, holders, partial(_get_list, record))
                 self._lists.add(record.digest, leaves)
             return leaves
+
+
+def _get_remains(record: Record, offset: int, connection: Connection) -> bytes:
+    head = connection.get(f"/v1/remains/{record.digest.hex()}?from={offset}", {})
+    require(connection, record, head, min(head.length, CHUNK_BYTES), None)
+    return bytes(connection.stream.read(head.length))
 
 
 def _get_list(record: Record, connection: Connection) -> Leaves:

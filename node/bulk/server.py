@@ -2,6 +2,7 @@
 
     GET  /v1/blob/{digest}                       the bytes; one Range; ETag is the digest
     GET  /v1/chunks/{digest}?from=F&count=N      chunk digests, 32 bytes each, at most 16,384
+    GET  /v1/remains/{digest}?from=OFFSET        up to a chunk of a damaged copy
     GET, POST /v1/blocks/{digest}                checksums and bytes of 4 KiB blocks (see `block_delta`)
     GET  /v1/difference/{digest}?…               compressed XOR against an older version (see `xor_delta`)
     POST /v1/push/{transfer}                     an expected upload (see `inbox` and `upload_frames`)
@@ -79,6 +80,7 @@ _DIFFERENCE = re.compile(
     r"/v1/difference/(?P<digest>[0-9a-f]{64})\?from=(?P<first>\d{1,10})&count=(?P<count>\d{1,3})"
     r"&older=(?P<older>[0-9a-f]{64})&by=(?P<by>place|path)&percent=(?P<percent>\d{1,2})"
 )
+_REMAINS = re.compile(r"/v1/remains/([0-9a-f]{64})\?from=(\d{1,18})")
 _RELAY = re.compile(r"/v1/relay/([0-9a-f]{64})(/done)?")
 _PUSH = re.compile(r"/v1/push/(\d{1,19})(/side)?")
 _REQUEST = re.compile(r"(GET|POST) (\S{1,1024}) HTTP/1\.1")
@@ -278,6 +280,8 @@ class _Connection:
             return self._with_blob(digest, keep, lambda blob: self._send_hints(blob, first, count, keep))
         if chunks := _CHUNKS.fullmatch(path):
             return self._chunks(bytes.fromhex(chunks[1]), int(chunks[2] or 0), int(chunks[3] or 0), keep)
+        if remains := _REMAINS.fullmatch(path):
+            return self._bytes(self._server.blobstore.remains(bytes.fromhex(remains[1]), int(remains[2])), keep)
         return self._refuse(404, "no such resource", keep=keep)
 
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:
@@ -390,8 +394,11 @@ class _Connection:
         if leaves is None:
             return self._refuse(404, f"there is no chunk list of {digest.hex()} here", keep=keep)
         page = b"".join(leaves[first : first + min(count or LIST_PAGE_CHUNKS, LIST_PAGE_CHUNKS)])
-        self._head(200, len(page), "application/octet-stream", keep)
-        self._stream.send(page)
+        return self._bytes(page, keep)
+
+    def _bytes(self, content: bytes, keep: bool) -> bool:
+        self._head(200, len(content), "application/octet-stream", keep)
+        self._stream.send(content)
         return keep
 
     def _relayed_blob(self, digest: Digest) -> Blob | None:

@@ -26,6 +26,9 @@ class BulkBlobStore(Protocol):
     def open_partial(self, digest: Digest) -> PartialBlob | None:
         """Open the verified chunks of a download in progress, or return None."""
 
+    def remains(self, digest: Digest, offset: int) -> bytes:
+        """Return up to a chunk of a damaged copy, or b"" if there is none."""
+
     def leaves(self, digest: Digest) -> Sequence[Digest] | None:
         """Return the chunk hashes of a stored blob or of a download in progress, or None if they are unknown."""
 

@@ -6,14 +6,28 @@ from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 
 from node.restore.plan import Plan
-from node.restore.source import UNLISTED
+from node.restore.source import UNLISTED, Source
+from node.restore.staging import Staging
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import RESTORING
+from storage.snapshots.listing import Listing
 
 INCOMPLETE = f"{RESTORING}/incomplete"  # exists after a restore that lacked files, until a whole one
 
 
-def spare_local_data(plan: Plan, missing: Collection[str], checkpoints: Iterable[str]) -> dict[str, str]:
+def stage_intact(top: str, source: Source, listing: Listing, plan: Plan) -> int:
+    """Download a plan's files, and return the bytes read. Plan and listing then lack the `missing` paths."""
+    staging = Staging(top, source, listing.index)
+    fetched_bytes = staging.fill(plan.staged)
+    if source.missing:
+        staging.discard(source.missing.keys() - plan.moves)
+        source.missing |= _spare_local_data(plan, source.missing, listing.index.checkpoints)
+        for path in source.missing:
+            listing.remove(path)
+    return fetched_bytes
+
+
+def _spare_local_data(plan: Plan, missing: Collection[str], checkpoints: Iterable[str]) -> dict[str, str]:
     """Drop the steps that would displace local data for `missing` files. Return the intact paths that this leaves out.
 
     A local checkpoint that differs from a damaged one stays as a whole, because a mix of two saves may load.

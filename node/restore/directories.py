@@ -17,11 +17,13 @@ from typing import Any
 from blake3 import blake3
 
 from node.ipc.errors import CommandError
+from node.render.text import plain
 from node.restore.source import ShownSource
 from node.restore.staging import UNFINISHED, Staging
 from node.watch.content import blocks
 from node.workflows.get.download import sync_folder
 from node.workflows.get.resuming import work_folder
+from protocol.errors import Code
 from storage.archive.layout import Layout
 from storage.errors import StoreError
 from storage.portable.destination import new_folder
@@ -35,7 +37,7 @@ def save_directory(directory: Path, header: dict[str, Any], target: Path) -> dic
 
     Raises CommandError, FileError and OSError.
     """
-    source = ShownSource(directory, header["name"], header["snapshot"], is_artifact=True)
+    source = ShownSource(directory, header["name"], header["snapshot"], is_artifact=True, salvages=True)
     with work_folder(target) as work:
         tree, files = work / "tree", work / "files"
         shutil.rmtree(tree, ignore_errors=True)
@@ -57,6 +59,10 @@ def _assemble(source: ShownSource, files: Path, destination: Path) -> dict[str, 
     files.mkdir(exist_ok=True)
     with source.showing(listing.size):
         Staging(str(files), source, listing.index, str(destination)).fill(_as_new_files(entries, files))
+    if source.missing:
+        for path, why in sorted(source.missing.items()):
+            print(plain(f"spore: warning: {path} was not restored: {why}"), file=sys.stderr)
+        raise CommandError(f"{source.name} is incomplete; its intact files are in {files}", code=Code.UNAVAILABLE)
     (files / UNFINISHED).rmdir()
     for entry in entries:
         if entry.type == "d":

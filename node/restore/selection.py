@@ -40,6 +40,16 @@ class Selection:
         self._used |= matching
         return bool(matching)
 
+    def may_match_in(self, folder: str) -> bool:
+        """Whether a pattern may match in a directory whose files are unknown. The patterns that may count as used."""
+        matching = set[str]()
+        for given in self._expressions:
+            fixed, *globbed = re.split(r"[*?[]", posixpath.normpath(given))
+            if fixed.startswith(f"{folder}/") or (globbed and folder.startswith(fixed)):
+                matching.add(given)
+        self._used |= matching
+        return self.has(folder) or bool(matching)
+
     def _matching(self, path: str) -> set[str]:
         return {given for given, expression in self._expressions.items() if expression.match(path)}
 
@@ -48,7 +58,7 @@ class Selection:
         paths = map(posixpath.normpath, self._expressions)
         return all(listing.get(path) and path not in listing.folders for path in paths)
 
-    def narrow(self, listing: Listing, name: str) -> set[str]:
+    def narrow(self, listing: Listing, name: str, must_match: bool = True) -> set[str]:
         """Remove the other entries from a listing, except parents. Return the selected directories.
 
         Raises UnmatchedError if a pattern has matched nothing, so that a typo does not pass for a restore.
@@ -62,7 +72,7 @@ class Selection:
             if matching or path.rpartition("/")[0] in selected:
                 selected.add(path)
         unused = [given for given in self._expressions if given not in used]
-        if unused and not listing.lost_pages:
+        if unused and must_match and not listing.lost_pages:
             message = f"this snapshot of {name} has no {unused[0]}; --list shows the others, and --snapshot selects one"
             raise UnmatchedError(message, code=Code.NOT_FOUND)
         for path in reversed(paths):

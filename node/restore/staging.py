@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -245,6 +246,10 @@ class Staging:
                     os.rename(path, target)
                 set_attributes(fd, entry)
                 return
+        except InvalidSnapshotError:
+            if path == target and not _is_marked(entry):  # no later attempt continues it
+                Path(path).unlink(missing_ok=True)
+            raise
         finally:
             os.close(fd)
         os.unlink(path)

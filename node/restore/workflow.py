@@ -19,12 +19,13 @@ from typing import Any, BinaryIO
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, moment
-from node.restore.damage import INCOMPLETE, spare_local_data
+from node.restore.damage import INCOMPLETE, stage_intact
 from node.restore.local import LocalData
 from node.restore.plan import Plan, Planner, rename_unfinished
 from node.restore.provenance import release
 from node.restore.publication import Aside, backdate, private_folder, publish, writable
 from node.restore.selection import Selection, UnmatchedError
+from node.restore.shares import listing_of_shares
 from node.restore.source import LOCAL_CODES, READ_ERRORS, Source
 from node.restore.staging import FOLDER_MODES, UNFINISHED, Staging
 from node.watch.checkpoints import checkpoints_in
@@ -73,7 +74,7 @@ class Restored:
 
 def advice_on_damage(older: list[str]) -> str:
     """Say how to get more of a damaged snapshot, and name some of the `older` ones."""
-    advice = "start the nodes that hold it, restore on one of them, or `spore adopt` a backup"
+    advice = "start the nodes that hold it, or `spore adopt` a backup"
     if not older:
         return advice
     return f"{advice}; --snapshot restores an older one with no known damage: {', '.join(older[:OLDER_NAMED_MAX])}"
@@ -127,6 +128,30 @@ def restore(
         message = f"{name} cannot be restored to {where}: {error.strerror}; fix that and run the command again"
         raise CommandError(message, code=code_of(error)) from error
     raise CommandError(f"{name} changes faster than it can be restored; try again", code=Code.UNAVAILABLE)
+
+
+def salvage_save(
+    directory: Path, save: Row, destination: Path, only: Selection | None, aside: Aside, restored: Restored
+) -> None:
+    """Restore the intact files of a multi-host save, and add them to `restored`. Raises SporeError and OSError."""
+    source = Source(directory, save["name"], save["shares"][0], salvages=True)
+    listing = listing_of_shares(source, save["shares"], save["path"])
+    if only is not None:
+        only.narrow(listing, save["name"], must_match=False)
+        if only.names_only_files_of(listing):
+            source.missing.clear()
+    root = os.path.realpath(destination)
+    staged = f"{root}/{RESTORING}/{SELECTED}"
+    with _locked_staging(root, destination):
+        plan = Planner(root, listing, ()).plan()
+        plan.touched.clear()  # the shares do not state the modes of the save's parents
+        stage_intact(staged, source, listing, plan)
+        if source.missing and only is None:
+            Path(root, INCOMPLETE).touch()
+        publish(root, staged, plan, aside)
+    restored.missing |= source.missing
+    restored.files += listing.files
+    restored.bytes += listing.size
 
 
 def stage_newest(directory: Path, name: str, destination: Path) -> None:
@@ -225,7 +250,7 @@ class _Job:
         """Restore the first snapshot that can be assembled. With `salvage`, none that was stored whole is skipped."""
         troubles: list[str] = []
         # An older agent does not state `was_stored`.
-        tries = [(row, salvage and row.get("was_stored", row["available"])) for row in rows]
+        tries: list[tuple[Row, bool]] = [(row, salvage and row.get("was_stored", row["available"])) for row in rows]
         if salvage:
             tries.append((rows[0], True))  # some files of an unfinished upload are better than none
         for row, salvages in tries:
@@ -267,23 +292,20 @@ class _Job:
         return [row["snapshot"] for row in rows if row["snapshot"] in available]
 
     def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:
-        """Download a plan's files, and return the bytes read. Missing ones are removed from the plan and the listing."""
-        staging = Staging(top, source, listing.index)
-        fetched_bytes = staging.fill(plan.staged)
+        """Download a plan's files, and return the bytes read. Remove the missing ones from plan and listing."""
+        fetched_bytes = stage_intact(top, source, listing, plan)
         if source.missing:
             self._require_kept(source.snapshot)
-            staging.discard(source.missing.keys() - plan.moves)
-            source.missing |= spare_local_data(plan, source.missing, listing.index.checkpoints)
             self._set_aside_unconfirmed(source, listing)
-            for path in source.missing:
-                listing.remove(path)
         return fetched_bytes
 
     def _set_aside_unconfirmed(self, source: Source, listing: Listing) -> None:
         """Restore the files that a lost page of the listing may have outdated, but not to their own paths."""
         unconfirmed = Listing()
+        replaced = set(source.missing)
         for entry in listing.unconfirmed:
-            if listing.get(entry.path) is None and (self.only is None or self.only.has(entry.path)):
+            is_replaced = entry.path in replaced or listing.get(entry.path) is not None
+            if not is_replaced and (self.only is None or self.only.has(entry.path)):
                 unconfirmed.put_with_parents(entry)
                 source.missing[entry.path] = "a lost page of the listing may have a later version"
         if unconfirmed.files:

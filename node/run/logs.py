@@ -33,7 +33,7 @@ def print_log(
         if not log["pieces"] and not (follow and may_print_later):
             raise CommandError(_why_no_output(run, host, log), code=Code.NOT_FOUND)
         if len(log["hosts"]) > 1:
-            _print_note(f"this is host {host} of {len(log['hosts'])}; --host selects another")
+            print_note(f"this is host {host} of {len(log['hosts'])}; --host selects another")
         printer.show(log["pieces"], with_unfinished=not follow)
         polls_left = LAST_POLLS if follow and log["state"] != FINISHED else 0
         while polls_left:
@@ -81,9 +81,9 @@ class _Printer:
             self.report_unreadable([piece], self._failures_min)
             if text and piece["attempt"] != self._attempt:
                 self._attempt = piece["attempt"]
-                _print_note(f"{self._run} on {piece['node']}, from {_local_time(piece['began'])}")
+                print_note(f"{self._run} on {piece['node']}, from {_local_time(piece['began'])}")
             if piece["skipped"]:
-                _print_note(f"{piece['skipped']:,} earlier characters are no longer kept")
+                print_note(f"{piece['skipped']:,} earlier characters are no longer kept")
             sys.stdout.buffer.write(text.encode(sys.stdout.encoding, errors="replace"))
             sys.stdout.buffer.flush()
 
@@ -93,7 +93,7 @@ class _Printer:
             session = piece["session"]
             if self._failures[session] >= failures_min and session not in self.unreadable_sessions:
                 self.unreadable_sessions.add(session)
-                _print_note(f"the output from {piece['node']} cannot be read: {piece['why']}")
+                print_note(f"the output from {piece['node']} cannot be read: {piece['why']}")
 
 
 def _local_time(seconds: float) -> str:
@@ -102,6 +102,6 @@ def _local_time(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(bounded))
 
 
-def _print_note(message: str) -> None:
+def print_note(message: str) -> None:
     """Print a remark of spore to standard error, so that standard output has only the command's text."""
     print(f"spore: {plain(message)}", file=sys.stderr, flush=True)

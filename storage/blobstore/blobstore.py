@@ -35,6 +35,7 @@ from storage.blobstore.outside import OutsideFile, OutsideSpool
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
+from storage.blobstore.remains import read_remains
 from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Confidence, Revalidator
@@ -173,6 +174,9 @@ class BlobStore:
             content = self._lookups.inline_of(dropped.record.digest)
             if content is not None and self.space.can_spare(len(content)):
                 self.trash.copy_in(dropped, InlineBlob(content))
+
+    def remains(self, digest: Digest, offset: int) -> bytes:
+        return read_remains(self.store.own, digest, offset)
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
         """Open the verified chunks of an artifact that is being received; None if it is not being received.

@@ -100,6 +100,9 @@ class FakeBlobs:
     def open_blob(self, digest: Digest) -> Blob | None:
         return self.blobstore.open_blob(digest)
 
+    def remains(self, digest: Digest, offset: int) -> bytes:
+        return b""
+
     def open_partial(self, digest: Digest) -> PartialBlob | None:
         return self.blobstore.open_partial(digest)
 

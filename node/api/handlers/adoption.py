@@ -80,9 +80,11 @@ class AdoptionHandler:
             raise ApiError(why, EXIT_USAGE)
         indexes: list[Record] = []
         unsafe: list[UnsafeHold] = []
+        damages: list[str] = []
+        warnings: list[str] = []
         for uploads in taking:
             try:
-                snapshots = await uploads.streams.snapshots(name)
+                snapshots, damage = await uploads.streams.snapshots(name)
                 inventory = await uploads.streams.exchange_controls(name)
             except SporeError as error:
                 raise ApiError(reason_of(error)) from error
@@ -91,14 +93,23 @@ class AdoptionHandler:
             if any(called(record.name) != name for record in records.values()):
                 raise ApiError(f"{uploads.storage.url} has another stream in the place of {name}", code=Code.CONFLICT)
             unsafe += self._unsafe_holds(name, inventory)
+            damages += filter(None, [damage])
+            warnings += [f"a hold or rollback of {name} cannot be read: {key}" for key in inventory.unreadable_controls]
+            stored = filter(inventory.locate, map(_checked, records.values()))
             controls = newest_controls(inventory.controls.values())
             # Holds come first, because a held snapshot may be retired.
             await self._record([record for record in controls if not self._displaces_writer(record)])
-            uploads.streams.adopted([*map(_checked, records.values())])  # first, so that no record looks lost
+            uploads.streams.adopted(list(stored))  # first, so that no record looks lost
             await self._record([*map(_checked, ancestry.values()), *records.values()])
             indexes += [each.index for each in snapshots]
         kept = {index.key for index in indexes if not core.streams.retirements.covers(index)}
-        return {"found": bool(kept), "snapshots": len(kept), "unsafe_holds": unsafe}
+        return {
+            "found": bool(kept),
+            "snapshots": len(kept),
+            "unsafe_holds": unsafe,
+            "damage": "; ".join(damages),
+            "warnings": warnings,
+        }
 
     def _unsafe_holds(self, stream: str, inventory: Inventory) -> list[UnsafeHold]:
         """List this node's active holds whose snapshots the bucket may still lose."""

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 Read = TypeVar("Read")
 Blocks = AsyncIterator[bytes | memoryview]  # a block is valid only until the next one is requested
 GONE = (Code.UNAVAILABLE, Code.HOLDERS_DOWN, Code.NOT_FOUND)  # the errors of a version that no holder delivers
+DAMAGED = (Code.CHECKSUM_MISMATCH, Code.DATA_DAMAGED)
 RESTARTS_MAX = 3  # a writer may replace versions faster than they can be downloaded
 STAGED_BYTES_MAX = 8 << 20  # a smaller snapshot is staged, which takes fewer requests
 
@@ -110,10 +111,18 @@ class GetHandler:
                 return await self._read_first(await versions_until(self.agent, name, at), caller)
             return await self._read_current(name, caller, early=not is_chosen)  # a failed choice sends no byte
 
-        if not is_chosen:
+        if is_chosen:
+            glob = name if newest else f"{escape(name.rpartition('/')[0])}/*"
+            return await read_chosen(partial(newest_matching, self.agent, glob), read)
+        try:
             return await read(name)
-        glob = name if newest else f"{escape(name.rpartition('/')[0])}/*"
-        return await read_chosen(partial(newest_matching, self.agent, glob), read)
+        except ApiError as error:
+            if at or not by_parts or error.code not in (*GONE, *DAMAGED):
+                raise
+            record = await version_by_digest(self.agent, name, version) if version else newest_record(self.agent, name)
+            if record is None or not is_directory(record):
+                raise
+            return _respond_with_parts(record, [])  # the client takes the intact files, and names the others
 
     async def _read_current(self, name: str, caller: _Caller, early: bool) -> tuple[r.Get, Blocks]:
         """Read the newest version. If its holders delete it for a newer one before its first byte, read that one."""

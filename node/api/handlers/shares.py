@@ -23,6 +23,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from node.streams.eligibility import needs_one_piece
 from node.watch.shares.registry import Shared, incompleteness
+from protocol.composites import position_of
 from protocol.errors import Code, SporeError, reason_of
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
@@ -186,6 +187,8 @@ class ShareHandler:
             "missing_ranks": list(save.missing_ranks),
             "why": incompleteness(save),
             "available": save.is_whole and all(reachable),
+            "was_stored": save.head is not None and view.was_stored(save.head),
+            "shares": [str(position_of(save.indexes[host].name)) for host in save.shares],
             "durable": save.is_whole and view.has_copies(records),
             "copies": min((len(view.backlog.receipts(record)) for record in records), default=0),
             "size": save.size,

@@ -143,8 +143,9 @@ class WatchHandler:
         rows: list[SnapshotRow] = []
         for index in known:
             retention = kept_facts(reasons[index.key])
-            rows.append({**self._described(index), "available": view.is_available(index), **retention})
-            rows[-1]["was_stored"] = rows[-1]["durable"] or view.was_stored(index)
+            described = self._described(index)
+            was_stored = described["durable"] or view.was_stored(index)
+            rows.append({**described, "available": view.is_available(index), "was_stored": was_stored, **retention})
             await asyncio.sleep(0)
         return rows
 
@@ -221,6 +222,8 @@ class WatchHandler:
 
     async def restored(self, name: str, path: str, snapshot: str, user: int) -> SnapshotName:
         index = self._readable(name, snapshot, user)
+        if is_shared(index):
+            raise ApiError(f"{short_name(name)} is a save of several hosts, which no watch continues", EXIT_USAGE)
         try:
             await self.agent.watches.restored(name, path, index, user)
         except StoreError as error:
@@ -280,9 +283,14 @@ class WatchHandler:
     def _readable(self, name: str, snapshot: str, user: int) -> Record:
         position = Position.parse(snapshot)
         index = self.agent.core.streams.at(stream_of(name), position) if position else None
-        if index is None or not is_index(index.name) or is_shared(index):
+        if index is None or not is_index(index.name):
             raise ApiError(f"this snapshot of {short_name(name)} is no longer kept", code=Code.SUPERSEDED)
-        if not Summary.of(index).allows(user):
+        save = self.agent.core.streams.save_of(index)
+        if is_shared(index):
+            is_allowed = save is not None and save.is_whole and all(each.allows(user) for each in save.shares.values())
+        else:
+            is_allowed = Summary.of(index).allows(user)
+        if not is_allowed:
             message = f"{short_name(name)} has private files of another user; their owner or root may restore it"
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
         return index
@@ -293,7 +301,8 @@ class WatchHandler:
         prefix = part_name(stream, Position(epoch, 0)).rpartition("/")[0]
         with suppress(ValueError):
             for record in self.agent.manifest.sharers(bytes.fromhex(digest)):
-                if record.name.rpartition("/")[0] == prefix and position_of(record.name).number in needs:
+                is_of_epoch = record.name.rpartition("/")[0] == prefix  # the shares of one save have one epoch
+                if is_of_epoch and (is_shared(index) or position_of(record.name).number in needs):
                     return record
         raise ApiError(f"a part of {short_name(stream)} is unknown here or no longer kept", code=Code.UNAVAILABLE)
 

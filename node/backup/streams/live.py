@@ -35,8 +35,10 @@ from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
 from protocol.shares.records import is_shared
-from protocol.streams.backup_controls import known_controls, newest_controls, stream_described_by
+from protocol.streams.backup_controls import known_controls, leased_run, newest_controls, stream_described_by
 from protocol.streams.deleting import indexes_below
+from protocol.streams.leases import lease_of
+from protocol.streams.summary import Summary
 from protocol.streams.trash import deleted_stream
 from protocol.values import NodeId, Record, RecordKey
 from storage.errors import StoreError
@@ -405,18 +407,24 @@ class BucketStreams:
             self._readers = dict([*self._readers.items()][-READERS_MAX:]) | {stream: reader}
         return reader
 
-    async def snapshots(self, stream: str) -> list[Snapshot]:
-        """List a stream's complete snapshots, newest first. Raises BucketError and IncompleteStreamError."""
+    async def snapshots(self, stream: str) -> tuple[list[Snapshot], str]:
+        """List a stream's snapshots, newest first, and say why the current one is not among them, if it is not.
+
+        Only a node that never uploads gets those that lack parts. Raises BucketError and IncompleteStreamError.
+        """
         inventory, url = (await self._reader(stream, fresh=True)).inventory, self._uploads.storage.url
         listed = [key for key in (*inventory.snapshots, *inventory.unreadable) if not inventory.is_removed(key)]
-        usable = [key for key in listed if key in inventory.complete]
+        wanted = inventory.snapshots if self._context.core.ctx.excluded else inventory.complete
+        usable = {key: wanted[key] for key in listed if key in wanted}
         if listed and not usable:
             why = "all its snapshots there are damaged, incomplete, or from a later release of spore"
             raise IncompleteStreamError(f"{stream} cannot be restored from {url}: {why}")
-        if listed and max(listed) != usable[0]:
-            text = f"the newest snapshot of {stream} in {url} is damaged or incomplete; an older one is used"
-            self._context.report(Report("warning", "external_missing", text))
-        return [inventory.complete[key] for key in usable]
+        snapshots = list(usable.values())
+        damage = ""
+        if listed and (max(listed) not in usable or _lacks_result(inventory, snapshots)):
+            damage = f"the newest snapshot of {stream} in {url} is damaged or incomplete"
+            self._context.report(Report("warning", "external_missing", f"{damage}; an older one is used"))
+        return snapshots, damage
 
     async def exchange_controls(self, stream: str) -> Inventory:
         """Store the control records that the bucket lacks, and return a listing from after that. Raises BucketError."""
@@ -489,6 +497,17 @@ class BucketStreams:
         except BucketError:
             self._readers.pop(stream, None)  # its listing may be out of date
             raise
+
+
+def _lacks_result(inventory: Inventory, snapshots: list[Snapshot]) -> bool:
+    """Whether a run's lease names a snapshot as its result, and neither that one nor a later attempt's is listed."""
+    leases = (lease_of(record) for record in newest_controls(inventory.controls.values()) if leased_run(record.name))
+    lease = next(leases, None)
+    if lease is None or lease.result is None:
+        return False
+    positions = {position_of(each.index.name) for each in snapshots}
+    generation = max(Summary.of(each.index).generation for each in snapshots)
+    return lease.result.position not in positions and generation <= lease.result.above
 
 
 def _is_idle(tracked: Tracked) -> bool:

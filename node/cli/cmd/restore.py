@@ -88,7 +88,7 @@ def restore(
             facts = ask(data, "release", name=watched, label=release)
         print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
     elif rollback is None:
-        with node_of() as data:
+        with node_of(needs_current=choice.at is None and not snapshot) as data:
             _restore(data, watched, path or Path(Path(watched).name), choice, keep_extra, as_json, only)
             with suppress(CommandError):  # the restore has succeeded
                 _name_other_directories(data, watched, directory, to)

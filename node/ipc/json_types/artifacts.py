@@ -108,3 +108,5 @@ class AdoptedStream(TypedDict):
     found: bool
     snapshots: int
     unsafe_holds: list[UnsafeHold]
+    damage: str  # why the current snapshot is not among them
+    warnings: list[str]

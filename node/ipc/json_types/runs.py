@@ -121,6 +121,8 @@ class SaveRow(TypedDict):
     missing_ranks: list[int]
     why: Reason
     available: bool
+    was_stored: bool  # its upload was finished, so parts that it lacks now were lost afterwards
+    shares: list[str]  # the id of each host's index, for `part`
     durable: bool
     copies: int
     size: int

@@ -33,12 +33,15 @@ class AgentLink:
         self.was_started_here = False
         self.stops_with_attempt = False
         self._supervisor = supervisor
+        self._force = False
+        self._reported: set[str] = set()  # the damage in the bucket
 
     def connect(self, options: Options) -> None:
         """Make sure that an agent runs: this machine's node of the cluster, or with `--to` a private node.
 
         The agent keeps the run's leases and snapshots, so nothing can be restored or stored without one.
         """
+        self._force = options.force
         if options.to is None:
             alerting.warn_of_unused_variable(say)
             join_if_needed(self.directory, options.node, options.wait_seconds, say)
@@ -85,14 +88,20 @@ class AgentLink:
         """With `--to`, have the private node learn these watches' snapshots, holds and last result from the bucket.
 
         The node has no peers to tell it of earlier attempts, so on a new machine an existing run would otherwise look
-        new.
+        new. If damage has left a run no checkpoint, it starts only with --force.
         """
         if self.bucket is None:
             return
-        from node.workflows.adopt import adopt_stream
-
-        for name in watch_names:
-            adopt_stream(self.directory, f"watch/{name}")
+        with Client(self.directory) as client:
+            for name in watch_names:
+                damage = client.ask("adopt_stream", name=f"watch/{name}").get("damage")  # an older agent states none
+                if not damage or damage in self._reported:
+                    continue
+                if not (self._force or client.ask("snapshots", name=name)[0]["checkpoint"]):
+                    message = f"{damage}; `spore restore` returns the intact files, and --force starts without them"
+                    raise CommandError(message, code=Code.UNAVAILABLE)
+                self._reported.add(damage)
+                say(f"warning: {damage}")
 
     def ask(self, request: str, **arguments: Any) -> Any:
         """Send one request on a new connection, so that any thread may ask. Raises TimeoutError if the agent hangs."""

@@ -94,6 +94,10 @@ def run_names(location: Location) -> list[str]:
     return sorted(key.removesuffix(".json") for key in keys if key.endswith(".json") and "/" not in key)
 
 
+class DamagedLeaseError(BucketError):
+    """A lease cannot be parsed. That stops a writer, but not a reader."""
+
+
 class BucketLease:
     """The right to write a run in a bucket. Methods raise BucketError if the bucket cannot be used."""
 
@@ -119,7 +123,7 @@ class BucketLease:
             lease = dict(json.loads(content))
         except (ValueError, TypeError):
             message = f"{self._bucket.named(self._key)} is damaged; delete it if the run is not live elsewhere"
-            raise BucketError(message) from None
+            raise DamagedLeaseError(message) from None
         self.state = str(lease.get("state", ""))
         stated = lease.get("watches")
         if isinstance(stated, list):

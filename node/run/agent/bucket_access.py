@@ -24,8 +24,9 @@ from node.ipc.errors import CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.locations import Location
 from node.objectstore.values import BucketError
-from node.run.agent.bucket import POLL_SECONDS, BucketLease, prepare_node, run_names
-from node.run.logs import print_log
+from node.restore.workflow import advice_on_damage
+from node.run.agent.bucket import POLL_SECONDS, BucketLease, DamagedLeaseError, prepare_node, run_names
+from node.run.logs import print_log, print_note
 from node.workflows.adopt import adopt_stream
 from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
@@ -40,13 +41,21 @@ REFRESH_SECONDS = 5.0  # for `logs --follow`; each refresh lists two streams twi
 
 @contextmanager
 def node_for_run(
-    data: Path, url: str, name: str, say: Callable[[str], None], *, holds: bool = False, rolls_back: bool = False
+    data: Path,
+    url: str,
+    name: str,
+    say: Callable[[str], None],
+    *,
+    holds: bool = False,
+    rolls_back: bool = False,
+    needs_current: bool = False,
 ) -> Iterator[Path]:
     """Yield the data directory of a started node that has adopted a run. Raises CommandError.
 
     `spore restore --to` works through an agent, and this machine may have none. The node adopts the run by reading its
     records from the bucket. A caller that `holds` or releases a snapshot, or `rolls_back`, has succeeded only once the
-    context has ended: its records are then in the bucket.
+    context has ended: its records are then in the bucket. With `needs_current`, an older snapshot must not pass for the
+    current one.
     """
     name = short_name(name)
     changes_run = holds or rolls_back
@@ -54,22 +63,46 @@ def node_for_run(
     runs.require_run_name(run)
     with _bucket_at(url, data) as location, ExitStack() as stack:
         lease = BucketLease(location, run, say)
-        lease.read()  # fail now if the bucket or the credentials are wrong
+        with suppress(DamagedLeaseError):  # a change reads it again
+            lease.read()  # fail now if the bucket or the credentials are wrong
         if holds:
             lease.require_writer_honors_holds()
         if rolls_back:
             stack.enter_context(lease.held_for_rollback())
         directory = stack.enter_context(_temporary_node(data, location, run))
-        if not adopt_stream(directory, stream_of(name)):
+        if not _adopt_run(directory, name, say, needs_current):
             raise CommandError(f"{url} has no snapshot of {name}; check the name and the URL", code=Code.NOT_FOUND)
         if name == run:
             for other in sorted(lease.watches):
-                adopt_stream(directory, stream_of(other))
+                _adopt_if_readable(directory, other)
         if rolls_back:
             _ensure_lease(directory, run)
         yield directory
         if changes_run:
             _store_holds_and_lease(directory, run)
+
+
+def _adopt_run(directory: Path, name: str, say: Callable[[str], None], needs_current: bool = False) -> bool:
+    """Have a temporary node read a run's records, and return whether it has snapshots. Damage is reported."""
+    with Client(directory) as client:
+        adopted = client.ask("adopt_stream", name=stream_of(name))
+        if adopted["damage"] and needs_current:
+            older = [row["snapshot"] for row in client.ask("snapshots", name=name) if row["available"]]
+            raise CommandError(f"{adopted['damage']}; {advice_on_damage(older)}", code=Code.UNAVAILABLE)
+    for text in filter(None, [adopted["damage"], *adopted["warnings"]]):
+        say(f"warning: {text}")
+    return bool(adopted["found"])
+
+
+def _adopt_if_readable(directory: Path, name: str) -> bool:
+    """Like `_adopt_run`, but only warn of a run that has no readable snapshot, so that it hides nothing else."""
+    try:
+        return _adopt_run(directory, name, print_note)
+    except CommandError as error:
+        if error.code is not Code.UNAVAILABLE:
+            raise
+        print_note(f"warning: {error}")
+        return False
 
 
 def runs_in(data: Path, url: str, name: str | None) -> list[dict[str, Any]]:
@@ -93,13 +126,17 @@ def runs_in(data: Path, url: str, name: str | None) -> list[dict[str, Any]]:
 
 def _lease_fields(location: Location, run: str) -> dict[str, Any]:
     """Return the state, node and exit code in a run's lease, or {} if the bucket has no such run."""
-    return BucketLease(location, run, say=lambda message: None).run_fields()
+    try:
+        return BucketLease(location, run, say=lambda message: None).run_fields()
+    except DamagedLeaseError as error:
+        print_note(f"warning: {error}")
+        return {"name": run}
 
 
 def _run_rows(directory: Path, lease_fields: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
     """Have a temporary node adopt and list some runs. It cannot see their machines, so the leases give the states."""
     for run in lease_fields:
-        if adopt_stream(directory, stream_of(run)):
+        if _adopt_if_readable(directory, run):
             _ensure_lease(directory, run)
     with Client(directory) as client:
         return [row | lease_fields[row["name"]] for row in client.ask("runs")]
@@ -120,7 +157,8 @@ def print_log_in(data: Path, url: str, run: str, host: int, lines: int, follow: 
                 """Learn the run's newest state and output from the bucket, unless that was done a moment ago."""
                 nonlocal due
                 if time.monotonic() >= due:
-                    adopt_stream(directory, stream_of(run))  # first, so that a finished run has all its output
+                    with suppress(CommandError):  # the run's files may be damaged
+                        adopt_stream(directory, stream_of(run))  # first, so that a finished run has all its output
                     adopt_stream(directory, output_stream(run, host))
                     due = time.monotonic() + REFRESH_SECONDS
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import CommandError
-from node.restore.publication import Aside
+from node.ipc.errors import AgentResponseError, CommandError
+from node.restore.publication import Aside, move
 from node.restore.selection import Selection
-from node.restore.workflow import Restored, restore
+from node.restore.source import LOCAL_CODES
+from node.restore.workflow import Restored, restore, salvage_save
 from node.run.hosts.save_steps import newest_step
 from node.run.hosts.saves import Recipient, Saves
 from node.workflows.errors import usage_errors
@@ -17,6 +20,7 @@ from protocol.errors import Code
 from protocol.steps import step_of
 from protocol.streams.summary import short_name
 from storage.portable.shares import Row
+from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import ASIDE
 
 NAMED_MAX = 5  # paths in one message
@@ -34,11 +38,13 @@ class RunSaves:
         self._directory = directory
         self._name = short_name(name)
         is_run = "/" not in self._name  # and not one host or one further directory of a run
-        self._rows = Saves(directory, self._name, Path()).rows() if is_run else []
+        self._known = Saves(directory, self._name, Path()).rows() if is_run else []
+        # A save that was damaged after its upload is restored in part, and not skipped.
+        self._rows = [row | {"available": row["available"] or row.get("was_stored", False)} for row in self._known]
 
     def listed(self) -> list[Row]:
         """Return the whole saves with the fields of a snapshot's row. An older agent states no id, and lists none."""
-        return [_as_snapshot(row) for row in self._rows if row["whole"] and "snapshot" in row]
+        return [_as_snapshot(row) for row in self._known if row["whole"] and "snapshot" in row]
 
     def with_id(self, save_id: str) -> list[Row]:
         """Return the save with this id and the others of its step, or [] if no save has the id.
@@ -105,14 +111,35 @@ class RunSaves:
         restored = restore(self._directory, self._name, folder, leave=[save["path"] for save in step], **options)
         saves = Saves(self._directory, self._name, folder.resolve())
         aside = Aside(str(folder.resolve()))
-        with usage_errors(writing=folder):
+        with self._salvaging(step, folder, None, aside, restored):
             saves.restore_step(step, Recipient(may_take_host_files=True), aside)
+            restored.files += sum(save["files"] for save in step)
+            restored.bytes += sum(save["size"] for save in step)
         restored.checkpoint = step[0]["path"]
         restored.step = step_of(restored.checkpoint)
-        restored.files += sum(save["files"] for save in step)
-        restored.bytes += sum(save["size"] for save in step)
         _warn_of_set_aside(folder, aside, options["warn"])
         return restored
+
+    @contextmanager
+    def _salvaging(
+        self, saves: list[Row], folder: Path, only: Selection | None, aside: Aside, restored: Restored
+    ) -> Iterator[None]:
+        """If the block cannot read some saves, restore their intact files, and add the others to `restored`."""
+        with usage_errors(writing=folder):
+            try:
+                yield
+            except AgentResponseError as error:
+                if error.code in LOCAL_CODES or "shares" not in saves[0]:  # an older agent does not state them
+                    raise
+                for save in saves:
+                    salvage_save(self._directory, save, folder, only, aside, restored)
+                if not restored.missing:
+                    if only is None:
+                        raise  # the damage is elsewhere, such as in the best model that these saves name
+                    return
+                _put_back(folder, restored)
+                earlier = (row for row in self.listed() if row["available"] and row["time"] < saves[0]["time"])
+                restored.older = [row["snapshot"] for row in earlier]
 
     def _selectable_saves(self, at: float | None, node: str) -> list[Row]:
         """Return the whole saves that `--only` may name, newest first, within the limits of `--at` and `--from`.
@@ -139,18 +166,34 @@ class RunSaves:
         by_path: dict[str, Row] = {}
         for save in (*step, *named):
             by_path.setdefault(save["path"], save)
-        selected = {path: saves.selected_files(save, only) for path, save in by_path.items()}
+        selected = [save for save in by_path.values() if _is_selected(saves, save, only)]
         restored = restore(self._directory, self._name, folder, leave=list(by_path), only=only, **options)
         aside = Aside(str(folder.resolve()))
-        for path, files in selected.items():
-            if not files:
-                continue
-            with usage_errors(writing=folder):
-                saves.restore_files(by_path[path], files, aside)
-            restored.files += len(files)
-            restored.bytes += sum(file["size"] for file in files)
+        for save in selected:
+            with self._salvaging([save], folder, only, aside, restored):
+                files = saves.selected_files(save, only)
+                saves.restore_files(save, files, aside)
+                restored.files += len(files)
+                restored.bytes += sum(file["size"] for file in files)
         _warn_of_set_aside(folder, aside, options["warn"])
         return restored
+
+
+def _put_back(folder: Path, restored: Restored) -> None:
+    """Return the local paths that were set aside and that nothing has replaced. One may be the last intact save."""
+    unreplaced = [path for path in restored.set_aside if not os.path.lexists(folder / path)]
+    for path in unreplaced:
+        if not path.endswith(SIDECARS):  # a stale WAL would corrupt the restored database
+            move(f"{restored.aside}/{path}", f"{folder}/{path}")
+            restored.set_aside.remove(path)
+
+
+def _is_selected(saves: Saves, save: Row, only: Selection) -> bool:
+    """Whether `only` selects a file of a save. If its files cannot be listed, whether it may."""
+    try:
+        return bool(saves.selected_files(save, only))
+    except AgentResponseError:
+        return only.may_match_in(save["path"])
 
 
 def _warn_of_set_aside(folder: Path, aside: Aside, warn: Callable[[str], None]) -> None:

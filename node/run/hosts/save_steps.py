@@ -82,7 +82,8 @@ def reason_to_wait(skipped: list[Row], has_older: bool, absent: list[str]) -> st
     if has_unreachable_save and (len(absent) > 1 or (absent and not has_older)):
         return f"{', '.join(absent[:NODES_NAMED_MAX])} may hold its newest checkpoint; start them"
     skipped_paths = {row["path"] for row in skipped}
-    if not has_older and len(skipped_paths) > STARTUP_SAVES_MAX:
+    has_lost_save = any(row.get("was_stored") and not row["available"] for row in skipped)
+    if not has_older and (has_lost_save or len(skipped_paths) > STARTUP_SAVES_MAX):
         oldest = skipped[-1]
         why = oldest["why"] or "every copy is on a node that is gone"
         return f"none of its {len(skipped)} checkpoints can be used ({oldest['path']}: {why}); see `spore ls`"

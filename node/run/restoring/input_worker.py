@@ -176,7 +176,7 @@ class _Unspared(Selection):
         self._files = files
         self.paths: list[str] = []
 
-    def narrow(self, listing: Listing, name: str) -> set[str]:
+    def narrow(self, listing: Listing, name: str, must_match: bool = True) -> set[str]:
         """Remove the spared paths from a listing, and record the remaining files before the restore creates them.
 
         The restore then leaves the run's own files alone. If it is interrupted, a later version still knows which files

@@ -11,6 +11,7 @@ from typing import Any
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore, set_aside_torn
+from node.restore.damage import INCOMPLETE
 from node.restore.workflow import Restored
 from node.run.restoring.tidying import move_out
 from node.watch.attempts import later_checkpoint
@@ -83,6 +84,7 @@ class Resumption:
         them. `absent` has the nodes that are down. `leave` has this host's shares, which no snapshot contains.
         """
         until = time.monotonic() + self.seconds
+        self._require_no_partial_restore()
         while snapshots := self.snapshots():
             newest = snapshots[0]
             if wrote_last and absent and self._is_intact_locally(newest["checkpoint"]):
@@ -91,7 +93,9 @@ class Resumption:
             if restored is not None and not restored.fell_back:
                 return True
             restored_id = restored.snapshot if restored else ""
-            reason_to_wait = _reason_to_wait(self.snapshots() or snapshots, restored_id, absent)
+            snapshots = self.snapshots() or snapshots
+            reason_to_wait = _reason_to_wait(snapshots, restored_id, absent)
+            reason_to_wait = reason_to_wait or self._reason_not_to_start_over(snapshots, restored, wrote_last)
             if not reason_to_wait or self.force:
                 self.say(f"the last writes of {self.name} on {newest['node']} are on no reachable node")
                 if restored is not None:
@@ -102,6 +106,27 @@ class Resumption:
             time.sleep(RETRY_SECONDS)
         self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
         return False
+
+    def _require_no_partial_restore(self) -> None:
+        """Refuse a directory for which `spore restore` lacked files. A checkpoint in it may only look whole."""
+        marker = self.folder / INCOMPLETE
+        if not marker.exists():
+            return
+        why = f"the last `spore restore` to {self.folder} lacked files"
+        if not self.force:
+            raise self.unavailable_error(f"{why}; restore a whole snapshot there")
+        self.say(f"warning: {why}")
+        marker.unlink(missing_ok=True)
+
+    def _reason_not_to_start_over(
+        self, snapshots: list[dict[str, Any]], restored: Restored | None, wrote_last: bool
+    ) -> str:
+        """Return why the run must not start, if damage has left it no checkpoint. Its pruning would delete the rest."""
+        stored = next((row for row in snapshots if row.get("was_stored")), None)
+        if stored is None or stored["available"] or (restored is not None and restored.checkpoint):
+            return ""
+        has_it_locally = self._is_intact_locally(stored["checkpoint"]) if stored["checkpoint"] else wrote_last
+        return "" if has_it_locally else "stored files are damaged or lost; `spore restore` returns the intact ones"
 
     def _restore_newest_available(self, leave: Collection[str]) -> Restored | None:
         """Try the snapshots once, newest first. Returns None if the reachable nodes can deliver none of them.
