@@ -104,6 +104,9 @@ async def read_layout(record: Record, read: Callable[[Span], Awaitable[bytes]]) 
         raise ApiError(reason_of(error)) from error
 
 
+ReadPart = Callable[[Record], Awaitable[bytes]]
+
+
 async def read_part(agent: Agent, record: Record) -> bytes:
     """Return the stored bytes of a part or an index of a stream. The caller must limit its size."""
     with closing(await open_copy(agent, record)) as copy:

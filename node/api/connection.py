@@ -22,7 +22,7 @@ from node.api.passed_files import PassedContent, spans_of
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX, widen
 from node.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
-from node.ipc.interface import AgentApi, JsonObject, PutRequest
+from node.ipc.interface import JsonObject, PutRequest, SocketApi
 from node.ipc.requests import BadRequestError, Id, Request, read_request
 from node.ipc.routes import ROUTES
 from protocol.errors import Code, Reason, code_of, reason_of, with_codes
@@ -48,7 +48,7 @@ class Connection:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        api: AgentApi,
+        api: SocketApi,
         *,
         user: int,
         halted: Callable[[], str] = str,

@@ -6,18 +6,16 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
-from node.api.artifacts import read_part
+from node.api.artifacts import ReadPart
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.streams import output
 from protocol.streams.output import Facts
+from protocol.streams.view import StreamView
 from protocol.values import Digest, Record
 from storage.segments.text import TEXT_BYTES_MAX, TextSegment, decode
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
 CACHED_CHARACTERS_MAX = 2 << 20  # so that a reader who polls fetches each segment once
 CACHED_SEGMENTS_MAX = 64
@@ -43,8 +41,9 @@ class Piece(TypedDict):
 
 
 class OutputReader:
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, view: StreamView, read: ReadPart) -> None:
+        self._view = view
+        self._read = read
         self._cache: OrderedDict[Digest, TextSegment] = OrderedDict()
 
     async def read(self, stream: str, lines: int, after: Mapping[str, int] | None, user: int) -> list[Piece]:
@@ -54,7 +53,7 @@ class OutputReader:
         those positions instead, and all of any other session.
         """
         pieces: list[Piece] = []
-        for indexes in reversed(output.sessions_of(self._agent.core.streams, stream)[-output.SESSIONS_MAX :]):
+        for indexes in reversed(output.sessions_of(self._view, stream)[-output.SESSIONS_MAX :]):
             facts = Facts.of(indexes[0])
             if user and facts.user != str(user):
                 message = "another user has run this command; that user or root may read its output"
@@ -86,7 +85,7 @@ class OutputReader:
 
     def _candidates(self, indexes: list[Record]) -> list[tuple[Record, float]]:
         """Return the snapshots to try, each with its timeout."""
-        view = self._agent.core.streams
+        view = self._view
         newest = next(filter(view.is_available, indexes), None) or next(filter(view.whole, indexes), None)
         replicated = list(islice(filter(self._is_replicated, indexes), FALLBACKS_MAX))
         candidates = [(index, FETCH_SECONDS) for index in replicated]
@@ -96,25 +95,30 @@ class OutputReader:
 
     def _is_replicated(self, index: Record) -> bool:
         """Whether a snapshot can be read without its writer."""
-        records = self._agent.core.streams.whole(index)
+        records = self._view.whole(index)
         return records is not None and all(map(self._has_copy, records))
 
     def _has_copy(self, record: Record) -> bool:
-        core = self._agent.core
-        if core.backlog.has_bytes(record.digest) or core.backlog.is_backed_up(record):
+        view = self._view
+        if view.backlog.has_bytes(record.digest) or view.backlog.is_backed_up(record):
             return True
-        holders = {held.node for held in core.backlog.copies_of(record.digest)} - {record.origin}
-        return any(map(core.members.is_alive, holders))
+        holders = {held.node for held in view.backlog.copies_of(record.digest)} - {record.origin}
+        return any(map(view.members.is_alive, holders))
 
     async def _segments(self, index: Record, position: int, lines: int) -> list[TextSegment]:
         """Fetch a snapshot's segments from the newest back, until they reach `position` or have enough lines."""
-        records = self._agent.core.streams.whole(index)
+        records = self._view.whole(index)
         if records is None:
             raise ApiError("newer output has just replaced it; try again", code=Code.SUPERSEDED)
         segments: list[TextSegment] = []
         found_lines = characters = 0
         for record in reversed(records):
-            segment = await self._segment(record)
+            try:
+                segment = await self._segment(record)
+            except ApiError as error:
+                if segments and error.code in (Code.DATA_DAMAGED, Code.FILE_MISSING):
+                    break  # the piece reports the text before the damage as skipped
+                raise
             segments.append(segment)
             found_lines += segment.text.count("\n")
             characters += len(segment.text)
@@ -128,7 +132,7 @@ class OutputReader:
             return self._cache[record.digest]
         if record.size > TEXT_BYTES_MAX:
             raise ApiError("one of its segments is too large", code=Code.DATA_DAMAGED)
-        content = await read_part(self._agent, record)
+        content = await self._read(record)
         try:
             segment = await asyncio.to_thread(decode, content)
         except ValueError as error:

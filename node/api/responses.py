@@ -404,11 +404,18 @@ class SyncResult(TypedDict):
     left_count: int
 
 
+class StoredName(TypedDict):
+    name: str
+    time: float  # of its current version
+    whole: bool  # that version can be restored completely
+
+
 class VerifyResult(TypedDict):
     result: NotRequired[bool]  # only on the socket, where it marks the last row
     checked: int
     bytes: int
     damaged: list[DamagedFile]
+    stored: NotRequired[list[StoredName]]  # only with `--store`
 
 
 # --- nodes ---

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.api import responses as r
-from node.api.artifacts import read_part
+from node.api.artifacts import ReadPart, read_part
 from node.api.extent_reader import Block, ExtentReader
 from node.api.snapshots import newest_record
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -17,6 +18,7 @@ from protocol.links.ranges import Extent
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
+from protocol.streams.view import StreamView
 from protocol.values import Digest, Record
 from storage.archive.layout import Layout, check_entries
 from storage.archive.layout import Listing as ArchiveListing
@@ -28,9 +30,12 @@ from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
+    from node.ipc.json_types.runs import SaveFile
 
 INDEXES_AT_ONCE = 16
 CACHED_MAX = 4  # saves whose files are remembered; a resuming job reads one of them many times
+
+ReadExtents = Callable[[Sequence[Extent]], AsyncGenerator[Block, None]]
 
 _TYPES = {"f": "file", "d": "folder", "l": "link"}
 _cached: dict[tuple[Digest, ...], list[SharedFile]] = {}  # by the digests of a save's indexes
@@ -70,7 +75,8 @@ async def read_shared(
 ) -> tuple[r.Get, AsyncIterator[Block]] | None:
     """Answer a `get` of a save or of one of its files. Returns None if the name means neither. Raises ApiError."""
     if (save := meant_save(agent, name, version)) is not None:
-        facts, content = await _read_save(agent, reader, save, user, host, only)
+        files = await files_of(agent, save, user, host)
+        facts, content = archive_of(agent.core.streams, reader.stream, save, files, only)
         if not version and (newest := agent.core.streams.saves(save.name)[0]).epoch != save.epoch:
             why = newest.lacks or "no node that is up has some of its parts"
             facts["warning"] = f"this is not the last save of {save.name}, which cannot be assembled: {why}"
@@ -99,25 +105,30 @@ async def all_files(agent: Agent, save: Save, user: int = 0) -> list[SharedFile]
     if not all(share.allows(user) for share in save.shares.values()):
         message = f"{save.name} has private files of another user; their owner or root may get it"
         raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
+    return await read_files(partial(read_part, agent), save)
+
+
+async def read_files(read: ReadPart, save: Save) -> list[SharedFile]:
+    """Like `all_files`, without a check of the user."""
     key = tuple(save.indexes[host].digest for host in save.shares)
     if (files := _cached.get(key)) is None:
         turns = asyncio.Semaphore(INDEXES_AT_ONCE)
-        listed = await asyncio.gather(*(_files_of_host(agent, save, host, turns) for host in save.shares))
+        listed = await asyncio.gather(*(_files_of_host(read, save, host, turns) for host in save.shares))
         files = _cached[key] = [file for some in listed for file in some]
         for old in list(_cached)[:-CACHED_MAX]:
             del _cached[old]
     return files
 
 
-async def _files_of_host(agent: Agent, save: Save, host: int, turns: asyncio.Semaphore) -> list[SharedFile]:
+async def _files_of_host(read: ReadPart, save: Save, host: int, turns: asyncio.Semaphore) -> list[SharedFile]:
     records = {record.digest: record for record in save.records_of(host)}
     try:
         async with turns:
-            index = parse_index(await _content(agent, save.indexes[host]))
+            index = parse_index(await _content(read, save.indexes[host]))
             if not all(part.digest in records for part in index.parts.values()):
                 raise InvalidSnapshotError("its index refers to an unknown part")
             wanted = (index.parts[number].digest for layer in index.layers for number in layer)
-            pages = {digest: await _content(agent, records[digest]) for digest in wanted}
+            pages = {digest: await _content(read, records[digest]) for digest in wanted}
         listing = await asyncio.to_thread(Listing.load, index, lambda part: pages[part.digest])
         files = []
         for entry in listing.below():
@@ -132,15 +143,33 @@ async def _files_of_host(agent: Agent, save: Save, host: int, turns: asyncio.Sem
     return files
 
 
-async def _content(agent: Agent, record: Record) -> bytes:
+async def _content(read: ReadPart, record: Record) -> bytes:
     if record.size > PAGE_BYTES_MAX:
         raise InvalidSnapshotError("its index or a page of its listing is too large")
-    return await read_part(agent, record)
+    return await read(record)
 
 
 async def files_of(agent: Agent, save: Save, user: int = 0, host: int = -1) -> dict[str, SharedFile]:
     """Return the files, symlinks and empty directories of a whole save, by path. Raises ApiError."""
     return merged(await all_files(agent, save, user), host)
+
+
+def file_rows(save: Save, files: Iterable[SharedFile]) -> list[SaveFile]:
+    ranks = {host: list(share.rank_numbers) for host, share in save.shares.items()}
+    return [
+        {
+            "path": entry.path,
+            "host": host,
+            "ranks": ranks[host],
+            "type": entry.type,
+            "size": entry.size,
+            "mode": entry.mode,
+            "mtime_ns": entry.mtime_ns,
+            "blake3": entry.text * (entry.type == "f"),
+            "target": entry.text * (entry.type == "l"),
+        }
+        for entry, host, _, _ in files
+    ]
 
 
 def merged(files: Sequence[SharedFile], host: int = -1) -> dict[str, SharedFile]:
@@ -170,11 +199,10 @@ def _member_of(entry: Entry) -> Member:
     return Member(entry.path, entry.mode & 0o777, entry.size, _TYPES[entry.type], target)  # type: ignore[arg-type]
 
 
-async def _read_save(
-    agent: Agent, reader: ExtentReader, save: Save, user: int, host: int = -1, only: Iterable[object] | None = None
+def archive_of(
+    view: StreamView, reader: ReadExtents, save: Save, files: dict[str, SharedFile], only: Iterable[object] | None
 ) -> tuple[r.Get, AsyncIterator[Block]]:
     """Return the metadata and the tar archive of a save, or of `only` some of its paths. Raises ApiError."""
-    files = await files_of(agent, save, user, host)
     if only is not None:
         files = {str(path): _file_in(save, files, str(path)) for path in only}
     ordered = [files[path] for path in sorted(files, key=lambda path: path.encode(errors="surrogateescape"))]
@@ -194,7 +222,7 @@ async def _read_save(
     }
     if apart := [file.entry.path for file in ordered if file.entry.path.rstrip("~").endswith(f"~host{file.host}")]:
         facts["warning"] = f"the hosts of {save.name} wrote different files under one name; see {apart[0]}"
-    _require_reachable(agent, save, ordered)
+    _require_reachable(view, save, ordered)
     return facts, _archive(reader, layout, ordered)
 
 
@@ -204,7 +232,7 @@ async def _read_file(
     """Return the metadata and the content of one file of a save. Raises ApiError."""
     files = await files_of(agent, save, user, host)
     file = _file_in(save, files if path in files and files[path].entry.type == "f" else {}, path)
-    _require_reachable(agent, save, [file])
+    _require_reachable(agent.core.streams, save, [file])
     facts: r.Get = {
         "name": f"{save.name}/{path}",
         "digest": save.digest.hex(),
@@ -213,7 +241,7 @@ async def _read_file(
         "mode": file.entry.mode & 0o777,
         "folder": False,
     }
-    return facts, _joined(reader, [file], lambda _: b"", lambda _: b"", b"")
+    return facts, _joined(reader.stream, [file], lambda _: b"", lambda _: b"", b"")
 
 
 def _file_in(save: Save, files: dict[str, SharedFile], path: str) -> SharedFile:
@@ -222,15 +250,14 @@ def _file_in(save: Save, files: dict[str, SharedFile], path: str) -> SharedFile:
     return files[path]
 
 
-def _require_reachable(agent: Agent, save: Save, files: Iterable[SharedFile]) -> None:
-    view = agent.core.streams
+def _require_reachable(view: StreamView, save: Save, files: Iterable[SharedFile]) -> None:
     for file in files:
         if file.record and not (view.is_reachable(file.record.digest) or view.backlog.is_backed_up(file.record)):
             message = f"no node that is up has {file.entry.path} of {save.name}; see `spore where {save.name}`"
             raise ApiError(message, code=Code.HOLDERS_DOWN)
 
 
-def _archive(reader: ExtentReader, layout: Layout, files: Sequence[SharedFile]) -> AsyncIterator[Block]:
+def _archive(reader: ReadExtents, layout: Layout, files: Sequence[SharedFile]) -> AsyncIterator[Block]:
     def padding(at: int) -> bytes:
         return ZEROS[: layout.begins[at + 1] - layout.contents[at] - files[at].entry.size]
 
@@ -238,7 +265,7 @@ def _archive(reader: ExtentReader, layout: Layout, files: Sequence[SharedFile]) 
 
 
 async def _joined(
-    reader: ExtentReader,
+    reader: ReadExtents,
     files: Sequence[SharedFile],
     before: Callable[[int], bytes],
     after: Callable[[int], bytes],
@@ -247,7 +274,7 @@ async def _joined(
     """Yield the files' contents with the bytes around them."""
     extents = [Extent(record, offset, offset + entry.size) for entry, _, record, offset in files if record]
     block = memoryview(b"")
-    async with aclosing(reader.stream(extents)) as blocks:
+    async with aclosing(reader(extents)) as blocks:
         for at, file in enumerate(files):
             if header := before(at):
                 yield header

@@ -18,7 +18,7 @@ from pathlib import Path
 from node.api.connection import READ_BUFFER_BYTES, Connection, close_writer, error_line
 from node.ipc.address import address_of, peer_user
 from node.ipc.errors import ApiError
-from node.ipc.interface import AgentApi
+from node.ipc.interface import SocketApi
 from protocol.errors import Code, SporeError
 
 CONNECTIONS_MAX = 64  # for people, scripts and one per training process; each may buffer 16 MiB
@@ -35,12 +35,12 @@ class SocketBindError(SporeError, OSError):
 
 
 class ApiServer:
-    """Serves an `AgentApi` on a UNIX socket between `start` and `stop`."""
+    """Serves a `SocketApi` on a UNIX socket between `start` and `stop`."""
 
     def __init__(
         self,
         path: Path,
-        api: AgentApi,
+        api: SocketApi,
         *,
         owner: int | None = None,
         user_of: Callable[[socket.socket], int] = peer_user,

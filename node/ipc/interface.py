@@ -31,7 +31,17 @@ class PutRequest:
     files: list[Any] | None = None  # the offset and length of each range that the client passes as a descriptor
 
 
-class AgentApi(Protocol):
+class SocketApi(Protocol):
+    """The handlers behind a socket."""
+
+    def route(self, command: str) -> Callable[..., Any]:
+        """Return the method that handles a command. It returns an awaitable, or an asynchronous iterator of rows."""
+
+    def record_name(self, name: str) -> str:
+        """Return the internal name for an artifact name that a user typed. Directories have a prefix internally."""
+
+
+class AgentApi(SocketApi, Protocol):
     """A running agent, as `node.api.service.Service` provides it. Cancelling a call cancels the request."""
 
     # The dashboard calls these handlers directly.
@@ -44,9 +54,3 @@ class AgentApi(Protocol):
     age: Callable[..., Awaitable[Any]]
     where: Callable[..., Awaitable[Any]]
     events: Callable[..., AsyncIterator[Any]]
-
-    def route(self, command: str) -> Callable[..., Any]:
-        """Return the method that handles a command. It returns an awaitable, or an asynchronous iterator of rows."""
-
-    def record_name(self, name: str) -> str:
-        """Return the internal name for an artifact name that a user typed. Directories have a prefix internally."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from node.backup.streams.layout import DOCUMENT, SNAPSHOTS
 from node.reader.store import Reader
 from protocol.clock import COUNTER_BITS
 from protocol.composites import NEEDS, Numbers, Position, index_name, part_name
@@ -31,7 +32,16 @@ def unnamed_snapshots(reader: Reader) -> list[list[Record]]:
         with suppress(OSError, StoreError, InvalidSnapshotError):
             if any(next(copy.blocks(0, len(INDEX_START))) == INDEX_START for copy in reader.copies(digest)):
                 snapshots.append(_records_of(reader, digest))
-    return snapshots
+    return [records for records in snapshots if not _is_pruned(reader, records[-1])]
+
+
+def _is_pruned(reader: Reader, index: Record) -> bool:
+    """Whether an index only remains in a backup's bundle, beside undamaged descriptions of later snapshots."""
+    bundle = reader.copies(index.digest)[0].path
+    folder = bundle.parent.parent
+    if bundle.suffix != ".tar" or any(folder in path.parents for path in reader.troubles):
+        return False
+    return any(path.name > f"{index.hlc:016x}" for path in folder.glob(f"{SNAPSHOTS}*{DOCUMENT}"))
 
 
 def _content(reader: Reader, part: Part) -> bytes:

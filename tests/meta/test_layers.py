@@ -84,7 +84,7 @@ LAYERS = {
         daemon
         workflows
         restore
-        run
+        run recovery
         demo
         cli
     """,
@@ -108,7 +108,13 @@ ONLY = {
 }
 
 # The code that must be right although a heuristic is wrong, with all project modules and packages that it may import.
-ALLOWED_IMPORTS: dict[str, str] = {}
+ALLOWED_IMPORTS: dict[str, str] = {
+    "node/reader": """
+        protocol.chunks protocol.clock protocol.composites protocol.errors protocol.names protocol.values protocol.wire
+        protocol.streams.summary node.backup.ssh_index node.backup.streams.layout
+        storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
+    """,
+}
 
 
 def sources(package: str = "") -> list[Path]:

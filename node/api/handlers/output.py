@@ -6,9 +6,11 @@ import asyncio
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from node.agent.agent import Agent
+from node.api.artifacts import read_part
 from node.api.output_reader import OutputReader, Piece
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.runs import require_run_name
@@ -76,8 +78,11 @@ class OutputHandler:
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
-        self._reader = OutputReader(agent)
         self._intakes: dict[str, _Intake] = {}
+
+    @cached_property
+    def _reader(self) -> OutputReader:
+        return OutputReader(self._agent.core.streams, partial(read_part, self._agent))
 
     async def run_output(
         self,

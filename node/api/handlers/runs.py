@@ -13,7 +13,7 @@ from node.agent.agent import Agent
 from node.api.handlers.watch import WatchHandler
 from node.api.run_fit import Fit, fit_of
 from node.api.run_history import ProtectionRow, protections_of
-from node.api.run_rows import attempt_facts, health_facts
+from node.api.stream_rows import StreamRows
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
@@ -22,17 +22,16 @@ from node.streams.writer import StreamError
 from node.watch.terms import AttemptTerms, Choice
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
-from protocol.steps import step_of
-from protocol.streams import order, regressions, save_rollback
+from protocol.streams import order, regressions
 from protocol.streams.leases import LEASES, lease_of
-from protocol.streams.run_health import RunHealth, is_recent, last_deletion_ms, run_names
+from protocol.streams.run_health import last_deletion_ms, run_names
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
 from protocol.streams.watch_retention import Suspect, WatchPolicy
 from protocol.values import Record, text_in
 from storage.snapshots.entries import path_problem
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow, RunSummary
+    from node.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow
 
 POLL_SECONDS = 0.1
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
@@ -90,55 +89,17 @@ class RunsHandler:
     async def runs(self, name: str = "", user: int = 0) -> list[RunRow | RunDetails]:
         """List all runs, or the run `name` with its attempts. A deleted run is left out."""
         view = self.agent.core.streams
+        describer = StreamRows(view, self.agent.is_snapshot_durable)
         rows: list[RunRow | RunDetails] = []
         streams = {row["name"]: dict(row) for row in await WatchHandler(self.agent).watches()}
         for run in [require_run_name(name)] if name else run_names(view):
             if (health := self.agent.run_monitor.health(run)) is None:
                 continue
-            summary = self._row(health, streams.get(run, NO_SNAPSHOT))
-            row: RunRow = {**summary, **health_facts(health, is_recent(view, run), self.agent.now_ms())}
-            if name:
-                details: RunDetails = {**row, "attempts": [attempt_facts(attempt, user) for attempt in health.attempts]}
-                rows.append(details)
-            else:
-                rows.append(row)
+            rows.append(describer.run(health, streams.get(run, NO_SNAPSHOT), user if name else None))
             await asyncio.sleep(0)
         if name and not rows:
             raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
         return rows
-
-    def _row(self, health: RunHealth, stream: JsonObject) -> RunSummary:
-        """Describe a run's newest snapshot or save, which only its writer may have."""
-        row: RunSummary = {
-            "name": health.name,
-            "state": health.state,
-            "node": health.node,
-            "exit_code": health.exit_code,
-            "step": stream["step"],
-            "checkpoint": stream["checkpoint"],
-            "time": stream["time"] or health.seen_ms / 1000,
-            "bytes": stream["bytes"],
-            "copies": stream["copies"],
-            "durable": stream["durable"],
-        }
-        self._add_save(row)
-        if (current := health.current) is not None and (current.name != row["checkpoint"] or not current.name):
-            row |= {"step": current.step, "checkpoint": current.name}
-        if current is not None and not current.name:
-            row |= {"time": current.saved_ms / 1000, "copies": 0, "durable": False}
-            row["bytes"] = max(row["bytes"], current.size_bytes)
-        return row
-
-    def _add_save(self, row: RunSummary) -> None:
-        """Describe a multi-host run by its newest whole save, unless one host has continued it since."""
-        view, prefix = self.agent.core.streams, stream_of(row["name"])
-        if (save := save_rollback.current_save(view, prefix)) is None:
-            return
-        row["checkpoint"] = save.name.removeprefix(f"{prefix}/")
-        row["step"] = step_of(row["checkpoint"])
-        row["bytes"], row["time"] = row["bytes"] + save.size, max(row["time"], save.time_ms / 1000)
-        row["copies"] = min(row["copies"], *(len(view.backlog.receipts(record)) for record in save.records))
-        row["durable"] &= view.has_copies(save.records)
 
     async def run_state(self, run: str, timeout_seconds: float) -> RunState:
         """Catch up with the other nodes' records, and then report what is known of a run."""

@@ -17,27 +17,22 @@ from typing import TYPE_CHECKING, Any
 from node.agent.agent import Agent
 from node.api.content import Content
 from node.api.lookup import not_found
-from node.api.run_history import kept_facts
-from node.api.saves import all_files, find_save
+from node.api.saves import all_files, file_rows, find_save
+from node.api.stream_rows import StreamRows
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from node.streams.eligibility import needs_one_piece
-from node.watch.shares.registry import Shared, incompleteness
-from protocol.composites import position_of
+from node.watch.shares.registry import Shared
 from protocol.errors import Code, SporeError, reason_of
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import called
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Share
 from protocol.shares.saves import Save
-from protocol.streams import save_retention
-from protocol.streams.save_order import is_abandoned, is_continued, is_run, rollback_of, run_of
-from protocol.streams.save_rollback import is_replaced
 
 if TYPE_CHECKING:
     from node.ipc.json_types.runs import RunSaveRow, SaveFile, SaveRow, ShareHost
     from node.watch.shares.writing import ShareUpload
 
-SAVES_MAX = 1_000  # in one response, newest first; the copies of every part of each are looked up
 KEEP_LAST_MAX = 1_000
 
 
@@ -90,7 +85,7 @@ class ShareHandler:
             parsed = Job.parse(job)
             terms = (name, path, inode, parsed, save, files, keep_last, user, as_is)
             real, mark = await _in_thread(lambda: self._from_directory(*terms))
-        return self._row(await self._added(real, Shared(name, parsed.epoch(save), mark), parsed))
+        return self._rows.save(await self._added(real, Shared(name, parsed.epoch(save), mark), parsed))
 
     def _from_directory(
         self,
@@ -155,69 +150,17 @@ class ShareHandler:
 
     async def saves(self, name: str) -> list[SaveRow | RunSaveRow]:
         """List the saves of a checkpoint, or of all checkpoints below a prefix that ends in "/"."""
-        view, plain = self.agent.core.streams, called(name).rstrip("/")
-        rows: list[SaveRow | RunSaveRow] = []
-        explained = save_retention.explain(view, plain) if name.endswith("/") and is_run(plain) else []
-        reasons = {save.key: reason for save, reason in explained}
-        for save in (view.saves_below(plain) if name.endswith("/") else view.saves(plain))[:SAVES_MAX]:
-            row = self._row(save)
-            if save.key in reasons:
-                retention = kept_facts([reasons[save.key]])
-                kept: RunSaveRow = {**row, "snapshot": save.id, "replaced": is_replaced(view, save), **retention}
-                rows.append(kept)
-            else:
-                rows.append(row)
-            await asyncio.sleep(0)
-        return rows
+        return await self._rows.saves(name)
 
-    def _row(self, save: Save) -> SaveRow:
-        view, terms, records = self.agent.core.streams, save.terms, save.records if save.is_whole else []
-        reachable = (view.is_reachable(record.digest) or view.backlog.is_backed_up(record) for record in records)
-        run = run_of(save.name)
-        rollback, snapshots = rollback_of(view.ctx, run), view.snapshots(run) if is_run(run) else []
-        return {
-            "name": save.name,
-            "save": save.epoch,
-            "digest": save.digest.hex() if save.is_whole else "",
-            "job": terms.job,
-            "hosts": terms.hosts,
-            "world": terms.world,
-            "nodes": [save.indexes[host].origin if host in save.shares else "" for host in range(terms.hosts)],
-            "whole": save.is_whole,
-            "missing_ranks": list(save.missing_ranks),
-            "why": incompleteness(save),
-            "available": save.is_whole and all(reachable),
-            "was_stored": save.head is not None and view.was_stored(save.head),
-            "shares": [str(position_of(save.indexes[host].name)) for host in save.shares],
-            "durable": save.is_whole and view.has_copies(records),
-            "copies": min((len(view.backlog.receipts(record)) for record in records), default=0),
-            "size": save.size,
-            "files": sum(share.files for share in save.shares.values()),
-            "time": save.time_ms / 1000,
-            "continued": is_continued(save, rollback, filter(view.is_available, snapshots)),
-            "abandoned": is_abandoned(save, rollback),
-            "rolled_back": bool(save.rolled_back_ms),
-        }
+    @property
+    def _rows(self) -> StreamRows:
+        return StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
 
     async def save_files(self, name: str, version: str, user: int) -> list[SaveFile]:
         """List every host's entries of a whole save."""
         if (save := find_save(self.agent, name, version)) is None:
             raise not_found(name)
-        ranks = {host: list(share.rank_numbers) for host, share in save.shares.items()}
-        return [
-            {
-                "path": entry.path,
-                "host": host,
-                "ranks": ranks[host],
-                "type": entry.type,
-                "size": entry.size,
-                "mode": entry.mode,
-                "mtime_ns": entry.mtime_ns,
-                "blake3": entry.text * (entry.type == "f"),
-                "target": entry.text * (entry.type == "l"),
-            }
-            for entry, host, _, _ in await all_files(self.agent, save, user)
-        ]
+        return file_rows(save, await all_files(self.agent, save, user))
 
 
 def _commit(upload: ShareUpload, **facts: Any) -> None:

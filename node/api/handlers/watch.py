@@ -12,7 +12,7 @@ from node.agent.agent import Agent
 from node.agent.safety.snapshots import confirm_snapshot
 from node.api.downloads import Blocks, Downloads
 from node.api.remains import remains_of
-from node.api.run_history import kept_facts
+from node.api.stream_rows import StreamRows
 from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
@@ -26,8 +26,7 @@ from protocol.names import called, is_composite
 from protocol.shares.records import InvalidShareError, is_shared
 from protocol.streams.order import snapshots_of
 from protocol.streams.output import is_output
-from protocol.streams.reasons import reasons_for
-from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of, taken_at
+from protocol.streams.summary import Summary, short_name, stream_of
 from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import Record
 from storage.errors import StoreError
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
     from node.ipc.json_types.runs import (
         PartHeader,
         PathReason,
-        SnapshotFields,
         SnapshotName,
         SnapshotRow,
         TakenSnapshot,
@@ -96,7 +94,7 @@ class WatchHandler:
         newest = (watch.writer.head if watch else None) or next(iter(known), None)
         row: WatchRow = {
             "name": name,
-            **self._described(newest),
+            **self._rows.snapshot(newest),
             "snapshots": len(known),
             "watched": watch is not None,
             "pending": 0,
@@ -111,43 +109,17 @@ class WatchHandler:
                 row |= {"excluded": watch.excluded, "why": _first_reason(watch.pending)}
         return row
 
-    def _described(self, index: Record | None) -> SnapshotFields:
-        view, summary = self.agent.core.streams, Summary.of(index) if index else Summary()
-        return {
-            "snapshot": snapshot_id(index) if index else "",
-            "time": taken_at(index) if index else None,
-            "node": index.origin if index else "",
-            "path": summary.path,
-            "line": summary.line,
-            "command": summary.command,
-            "files": summary.files,
-            "bytes": summary.size,
-            "checkpoint": summary.checkpoint,
-            "step": summary.step if summary.step >= 0 else None,
-            "save": summary.save,
-            "partial": bool(summary.partial),
-            "keep_last": summary.keep_last or KEEP_LAST,
-            "copies": view.remote_copies(index) if index else 0,
-            "durable": index is not None and self.agent.is_snapshot_durable(index),
-        }
+    @property
+    def _rows(self) -> StreamRows:
+        return StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
 
     async def snapshots(self, name: str) -> list[SnapshotRow]:
         """List the snapshots of a watched directory, the current one first, each with the reason that it is kept."""
-        view = self.agent.core.streams
-        known = snapshots_of(view, name)
-        if not known:
+        if not snapshots_of(self.agent.core.streams, name):
             message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
             raise ApiError(message, code=Code.NOT_FOUND)
         watch = self.agent.watches.active.get(short_name(name))
-        reasons = reasons_for(view, name, watch.registration.keep_last if watch else 0)
-        rows: list[SnapshotRow] = []
-        for index in known:
-            retention = kept_facts(reasons[index.key])
-            described = self._described(index)
-            was_stored = described["durable"] or view.was_stored(index)
-            rows.append({**described, "available": view.is_available(index), "was_stored": was_stored, **retention})
-            await asyncio.sleep(0)
-        return rows
+        return await self._rows.snapshots(name, watch.registration.keep_last if watch else 0)
 
     async def snapshot(
         self, name: str, timeout_seconds: float, ended: bool, user: int, succeeded: bool = False
@@ -182,7 +154,7 @@ class WatchHandler:
         pending: list[PathReason] = [{"path": path, "why": each} for path, each in ranked[:PENDING_MAX]]
         return {
             "name": watch.registration.name,
-            **self._described(index),
+            **self._rows.snapshot(index),
             "excluded": watch.excluded,
             "durable": not why,
             "why": why,

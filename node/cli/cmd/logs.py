@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import command
+from node.cli.stores import opened, store_option
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import Code
 
@@ -19,14 +20,28 @@ NODE_ENTRIES = ("identity", "agent.log", "spot.log")  # one of these marks a dat
 @click.option("--host", metavar="K", type=click.IntRange(0, 999_999), help="Show this host of a run (default: 0).")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until the run has finished.")
 @click.option("--to", metavar="URL", help="Use the run that `spore run --to` stored in this bucket.")
+@store_option
 def logs(
-    subject: str | None, lines: int, everything: bool, host: int | None, follow: bool, to: str | None, directory: Path
+    subject: str | None,
+    lines: int,
+    everything: bool,
+    host: int | None,
+    follow: bool,
+    to: str | None,
+    stores: tuple[Path, ...],
+    directory: Path,
 ) -> None:
     """Show the output of a run's command, or the agent's log.
 
     A run's output is available on every node, and has all its recent attempts. Without RUN, or with a data directory,
     this reads the agent's journal if a systemd unit is installed, and otherwise its log file.
     """
+    if subject is not None and stores:
+        from node.run.logs import print_log
+
+        with opened(stores, to) as (_, served):
+            print_log(served, subject, host or 0, -1 if everything else lines, follow=False)
+        return
     if subject is not None and to is not None:
         from node.run.agent.bucket_access import print_log_in
 
@@ -37,8 +52,9 @@ def logs(
 
         print_log(directory, subject, host or 0, -1 if everything else lines, follow)
         return
-    if everything or host is not None or to is not None:
-        raise CommandError("--all, --host and --to apply to a run; name one, as in `spore logs run7`", EXIT_USAGE)
+    if everything or stores or host is not None or to is not None:
+        message = "--all, --host, --store and --to apply to a run; name one, as in `spore logs run7`"
+        raise CommandError(message, EXIT_USAGE)
     _show_agent_log(directory if subject is None else Path(os.path.expanduser(subject)), lines, follow)
 
 

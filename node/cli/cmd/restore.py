@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from node.cli.options import SECONDS, UserPath, ask, command
+from node.cli.stores import opened, store_option
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import DIRECTORY
 from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
 from protocol.errors import Code
 
 if TYPE_CHECKING:
+    from node.recovery.view import StoreView
     from node.restore import Restored
 
 NAMED_MAX = 3
@@ -47,6 +49,7 @@ NAMED_MAX = 3
 @click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
 @click.option("--release", metavar="LABEL", help="End a hold.")
 @click.option("--to", metavar="URL", help="Use the run that `spore run --to` stored in this bucket.")
+@store_option
 def restore(
     watched: str,
     path: Path | None,
@@ -60,6 +63,7 @@ def restore(
     hold: str | None,
     release: str | None,
     to: str | None,
+    stores: tuple[Path, ...],
     directory: Path,
     as_json: bool,
 ) -> None:
@@ -67,18 +71,24 @@ def restore(
 
     PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Local
     files that differ are moved to PATH/.spore-aside. If files are damaged or missing, it restores the others and
-    exits 1. Other options list, hold and roll back snapshots.
+    exits 1. Other options list, hold and roll back snapshots. With --store, NAME may also be the full name of any
+    artifact, such as a database.
     """
     choice = Choice(parse_moment(at), node, snapshot)
     _check_options(path, choice, listing, rollback, hold, release)
-    if only and (listing or any(option is not None for option in (rollback, hold, release))):
+    changes_run = any(option is not None for option in (rollback, hold, release))
+    if only and (listing or changes_run):
         raise CommandError("--only cannot be combined with --list, --rollback, --hold or --release", EXIT_USAGE)
+    if stores and changes_run:
+        raise CommandError("--store only reads; `spore adopt` the directory to change a run", EXIT_USAGE)
+    target = path or Path(Path(watched).name)
     node_of = partial(_node_of, directory, to, watched)
-    if listing:
-        from node.run.hosts.restored_saves import RunSaves
-
+    if stores:
+        with opened(stores, to) as (store, data):
+            _from_stores(store, data, watched, None if listing else target, choice, keep_extra, as_json, only)
+    elif listing:
         with node_of() as data:
-            _print_snapshots([*ask(data, "snapshots", name=watched), *RunSaves(data, watched).listed()], as_json)
+            _list(data, watched, as_json)
     elif hold is not None:
         with node_of(holds=True) as data:
             facts = _hold(data, watched, hold, choice)
@@ -89,9 +99,9 @@ def restore(
         print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
     elif rollback is None:
         with node_of(needs_current=choice.at is None and not snapshot) as data:
-            _restore(data, watched, path or Path(Path(watched).name), choice, keep_extra, as_json, only)
+            _restore(data, watched, target, choice, keep_extra, as_json, only)
             with suppress(CommandError):  # the restore has succeeded
-                _name_other_directories(data, watched, directory, to)
+                _name_other_directories(data, watched, _location_options(directory, to))
     else:
         with node_of(rolls_back=True) as data:
             facts = ask(data, "rollback", name=watched, snapshot=rollback)
@@ -132,6 +142,46 @@ def _check_options(
         raise CommandError("--snapshot names one snapshot; leave --at and --from out", EXIT_USAGE)
 
 
+def _list(data: Path, name: str, as_json: bool) -> None:
+    from node.run.hosts.restored_saves import RunSaves
+
+    _print_snapshots([*ask(data, "snapshots", name=name), *RunSaves(data, name).listed()], as_json)
+
+
+def _from_stores(
+    store: "StoreView",
+    data: Path,
+    name: str,
+    target: Path | None,
+    choice: Choice,
+    keep_extra: bool,
+    as_json: bool,
+    only: tuple[str, ...],
+) -> None:
+    """Restore from the directories of `--store`. Without a `target`, list the snapshots."""
+    from node.recovery.artifacts import restore_version, version_rows
+    from node.restore.workflow import matching
+
+    name = name.rstrip("/")
+    is_directory = name.removeprefix("watch/") in store.directories()
+    versions = [] if is_directory else version_rows(store, name)
+    if target is None:
+        _print_snapshots(versions, as_json) if versions else _list(data, name, as_json)
+        return
+    store.require_outside(target)
+    if versions:
+        if only:
+            raise CommandError("--only applies to runs and watched directories", EXIT_USAGE)
+        version = choice.snapshot or matching(name, versions, choice.at, choice.node)[0]["snapshot"]
+        _report(restore_version(store, data, name, version, target), target, as_json)
+        return
+    _restore(data, name, target, choice, keep_extra, as_json, only)
+    _name_other_directories(data, name, [f"--store={root}" for root in store.reader.roots])
+    if not choice.snapshot and (doubt := store.doubt(name)):
+        message = f"this may not be the current snapshot of {name}: {doubt}; `spore runs` lists those without a name"
+        raise CommandError(message, code=Code.DATA_DAMAGED)
+
+
 def _hold(directory: Path, name: str, label: str, choice: Choice) -> dict[str, Any]:
     from node.restore.workflow import matching
 
@@ -157,12 +207,16 @@ def _restore(
     as_json: bool,
     only: tuple[str, ...] = (),
 ) -> None:
-    from dataclasses import asdict
-
     from node.restore.selection import Selection
     from node.run.hosts.restored_saves import RunSaves
 
     result = RunSaves(directory, name).restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
+    _report(result, target, as_json)
+
+
+def _report(result: "Restored", target: Path, as_json: bool) -> None:
+    from dataclasses import asdict
+
     if as_json:
         print_json(asdict(result) | {"path": str(target)})
     else:
@@ -179,13 +233,17 @@ def _print_restored(result: "Restored", target: Path) -> None:
         print(f"moved to {result.aside}, which is not protected: {plain(', '.join(moved[:NAMED_MAX]))}{more}")
 
 
-def _name_other_directories(data: Path, name: str, directory: Path, to: str | None) -> None:
-    """Print the commands that restore a run's further directories. `directory` and `to` are the user's options."""
-    from protocol.streams.summary import short_name
-
+def _location_options(directory: Path, to: str | None) -> list[str]:
     options = [] if to is None else ["--to", to]
     if directory != Path.home() / ".spore":
         options += ["--dir", str(directory)]
+    return options
+
+
+def _name_other_directories(data: Path, name: str, options: list[str]) -> None:
+    """Print the commands that restore a run's further directories, with the user's `options`."""
+    from protocol.streams.summary import short_name
+
     prefix = short_name(name) + DIRECTORY
     for row in ask(data, "watches"):
         if row["name"].startswith(prefix) and row["snapshots"]:

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from node.cli.options import ask, command
+from node.cli.stores import opened, store_option
 from node.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 
 Row = dict[str, Any]
@@ -17,13 +18,18 @@ Row = dict[str, Any]
 @command("spore runs run7", wide=True)
 @click.argument("name", required=False)
 @click.option("--to", metavar="URL", help="Show the runs that `spore run --to` stored in this bucket.")
-def runs(name: str | None, to: str | None, directory: Path, as_json: bool) -> None:
+@store_option
+def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: Path, as_json: bool) -> None:
     """List the runs of `spore run`, or the attempts of the run NAME.
 
     A run that loses its machine continues from the durable step. The age is that of the durable step's save, and the
-    size and copies are those of the newest snapshot.
+    size and copies are those of the newest snapshot. With --store, watched directories are listed too, and the
+    durable step is the newest whose parts are all there.
     """
-    if to is not None:
+    if stores:
+        with opened(stores, to) as (_, served):
+            rows = ask(served, "runs", name=name or "")
+    elif to is not None:
         from node.run.agent.bucket_access import runs_in
 
         rows = runs_in(directory, to, name)

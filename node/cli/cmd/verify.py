@@ -6,8 +6,9 @@ from typing import Any
 import click
 
 from node.cli.options import command
-from node.ipc.errors import CommandError
-from node.render.text import counted, in_bytes, print_json, print_table, short
+from node.cli.stores import store_option
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.render.text import counted, in_bytes, moment, print_json, print_table, short
 from node.workflows.progress import stream_result
 from protocol.errors import Code
 
@@ -18,11 +19,18 @@ from protocol.errors import Code
 @click.option(
     "--rebuild", is_flag=True, help="Rebuild the manifest from the WAL, files and peers. Stop the agent first."
 )
-def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
+@store_option
+def verify(rebuild: bool, stores: tuple[Path, ...], directory: Path, as_json: bool) -> None:
     """Verify the checksums of all data on this node.
 
-    Damaged files are quarantined and fetched again from a good copy. Exits 1 if any file was damaged.
+    Damaged files are quarantined and fetched again from a good copy. Exits 1 if any file was damaged. With --store,
+    nothing is changed, and every stored name is listed.
     """
+    if stores and rebuild:
+        raise CommandError("--store only reads; leave --rebuild out", EXIT_USAGE)
+    if stores:
+        _verify_stores(stores, as_json)
+        return
     if rebuild:
         _rebuild(directory, as_json)
         return
@@ -34,6 +42,25 @@ def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
     if result["damaged"]:
         found = counted(len(result["damaged"]), "damaged file")
         raise CommandError(f"{found} quarantined and being fetched again; see `spore risk`", code=Code.DATA_DAMAGED)
+
+
+def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
+    from node.recovery.check import check
+    from node.recovery.view import StoreView
+
+    result = check(StoreView(stores))
+    if as_json:
+        print_json(result)
+    else:
+        rows = [(row["name"], moment(row["time"]), "yes" if row["whole"] else "no") for row in result["stored"]]
+        print_table(["name", "time", "whole"], rows)
+        _print_verified(result)
+    if result["damaged"]:
+        found = counted(len(result["damaged"]), "file")
+        raise CommandError(f"{found} damaged or missing; `spore restore` returns the rest", code=Code.DATA_DAMAGED)
+    if not all(row["whole"] for row in result["stored"]):
+        message = "some names lack parts; add the roots of their other holders with --store"
+        raise CommandError(message, code=Code.FILE_MISSING)
 
 
 def _print_verified(result: dict[str, Any]) -> None:
