@@ -43,7 +43,7 @@ from node.host.tuning import tune
 from node.ipc.errors import EXIT_USAGE
 from node.ipc.startup import Starting
 from node.network.listener import ListenError
-from node.pki.identity import Identity, IdentityError
+from node.pki.identity import Identity, IdentityError, restore_modes
 from node.pki.load_node import load_node
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
@@ -74,6 +74,8 @@ def run(directory: Path, starting: Starting | None = None) -> int:
     tune()
     try:
         with _lock(directory):
+            if restore_modes(directory):
+                logger.warning("keys_exposed: other users could read the keys in %s; they are private now", directory)
             identity, fleet = load_node(directory)
             restarts = Restarts.inherited(os.environ)
             starting = starting or Starting(directory)

@@ -49,6 +49,9 @@ LogEvent = Literal[
     "not_scrubbed",  # A periodic verification pass failed.
     "damaged",  # A stored file failed verification.
     "copies_found",  # The agent found copies that the manifest did not list.
+    "root_imported",  # The agent added records from its root that the manifest lacked.
+    "root_not_imported",  # The root has data that only `spore adopt` imports.
+    "keys_exposed",  # A copy of the data directory had lost its file modes.
     "mate_found",  # A node shares this root without being configured to.
     "mate_contradicted",  # The hosts file contradicts what the nodes found about a shared root.
     "not_marked",  # The node could not write its marker file in the root.

@@ -17,6 +17,7 @@ from random import SystemRandom
 from node.agent import guest_access, periodic, trash
 from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
+from node.agent.copied_root import RootHashing, revalidate_copied_root
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.metrics import Metrics
@@ -100,6 +101,7 @@ class Agent(AgentContext):
         self._root_warning = ""
         self.writer = ThreadPoolExecutor(1, thread_name_prefix="wal")
         self.metrics = Metrics()
+        self.root_hashing = RootHashing()
         self.metrics_port = MetricsPort(self.render_metrics, self.report)
         self.executor = EffectExecutor(self)
         self.perform = self.executor.perform
@@ -248,6 +250,7 @@ class Agent(AgentContext):
             on_recognised=self._recognised_from_thread,
         )
         self.stage = Stage.BLOBSTORE
+        await revalidate_copied_root(self, self.root_hashing)
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_replaced_versions(self)
         freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())

@@ -24,6 +24,9 @@ class Phases:
         agent = self._agent
         if agent.stage < Stage.MANIFEST:
             return self._reading("reading its manifest", [agent.directory / "manifest.db"], times=1)
+        hashing = agent.root_hashing
+        if agent.stage < Stage.CORE and hashing.total_bytes:
+            return "verifying the content of its root", min(0.99, hashing.done_bytes / hashing.total_bytes)
         if agent.stage < Stage.CORE:
             return self._reading("reading its log", (agent.directory / "wal").glob("*.wal"), times=2)
         if agent.stage < Stage.SESSIONS:

@@ -17,7 +17,14 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.host.atomic_files import fsync_folder, make_node_folder, make_private_folder, open_to_others, replace_file
+from node.host.atomic_files import (
+    FILE_MODE,
+    fsync_folder,
+    make_node_folder,
+    make_private_folder,
+    open_to_others,
+    replace_file,
+)
 from node.pki.certificates import (
     AUTHORITIES_MAX,
     CertificateError,
@@ -304,6 +311,18 @@ def _move_into_place(staged: Path, directory: Path) -> None:
     fsync_folder(directory)
     if aside.exists():
         shutil.rmtree(aside)
+
+
+def restore_modes(directory: Path) -> bool:
+    """Make an identity private again if a copy has lost the modes of its directory and key. Return whether it had."""
+    folder = directory / IDENTITY_FOLDER
+    key = folder / NODE_KEY
+    if not (key.exists() and open_to_others(folder) and open_to_others(key)):
+        return False
+    make_private_folder(folder)
+    for path in folder.glob("*.key"):
+        path.chmod(FILE_MODE)
+    return True
 
 
 def _check_folder(folder: Path, directory: Path) -> None:

@@ -53,6 +53,8 @@ from storage.errors import StorageFailedError, StoreError, storage_errors
 from storage.files import FileLayer
 from storage.portable.no_follow import FILE_FLAGS
 
+PROVE_SECONDS = 2.0  # a peer's request starts to hash copied files for this long; the scrubber hashes the others
+
 
 class BlobStore:
     """The content store of one node. The callbacks may run in any thread:
@@ -146,16 +148,22 @@ class BlobStore:
     def held_among(self, digests: Sequence[Digest]) -> tuple[Digest, ...]:
         """Return the digests that are stored in an unmodified file. Peers evict their copies based on this answer.
 
-        A file that is unreadable, or whose stat changed and that has not been fully hashed since, does not count.
+        An unreadable file does not count. One whose stat changed counts only once it has been fully hashed.
         """
         held = []
+        deadline = time.monotonic() + PROVE_SECONDS
         for digest in digests:
             with suppress(StoreError):
                 blob = self._open_file(digest, Confidence.SAME)
                 if blob is not None:
                     blob.close()
                     held.append(digest)
+                elif time.monotonic() < deadline and self._proves_private(digest):
+                    held.append(digest)
         return tuple(held)
+
+    def _proves_private(self, digest: Digest) -> bool:
+        return any(self.revalidator.proved(place) for place in self._places.of(digest) if place.private)
 
     def _has_file(self, digest: Digest) -> bool:
         """Return whether a file exists at any recorded path of a digest. Missing files stay in the manifest."""

@@ -267,11 +267,9 @@ class Revalidator:
         if stamp.size != place.size:
             return Confidence.OTHER
         count = chunk_count(place.size)
-        if count <= CHUNKS_COMPARED:
-            return Confidence.SAME if hash_file(self.files, fd).digest == place.digest else Confidence.OTHER
-        leaves = self.lookups.load_leaves(place.digest)
+        leaves = self.lookups.load_leaves(place.digest) if count > CHUNKS_COMPARED else None
         if leaves is None:
-            return Confidence.DOUBTFUL
+            return Confidence.SAME if hash_file(self.files, fd).digest == place.digest else Confidence.OTHER
         for index in (0, count // 2, count - 1):
             if chunk_digest(self.files.pread(fd, CHUNK_BYTES, index * CHUNK_BYTES)) != leaves[index]:
                 return Confidence.OTHER

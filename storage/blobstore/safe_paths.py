@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from protocol.names import OWN_FOLDER, InvalidNameError, check_path
+from protocol.names import OWN_FOLDER, InvalidNameError, check_path, is_held
 from protocol.values import Digest, Place
 from storage.errors import FileGoneError, InvalidPathError, failure
 from storage.files import FileLayer
@@ -61,10 +61,14 @@ def is_truncated(place: Place, stamp: StatSignature) -> bool:
 
 
 def looks_like(place: Place, stamp: StatSignature) -> bool:
-    """Return whether size and mtime match, as in a restored backup. Archivers may round to seconds or a float."""
+    """Return whether size and mtime match, as in a restored backup. Archivers may round to seconds or a float.
+
+    Only spore writes private files, so one with another inode was copied, and its mtime does not matter.
+    """
+    is_copy = place.private and place.inode != stamp.inode and not is_held(place.path)
     since_ns = place.mtime_ns - stamp.mtime_ns
     same_time = abs(since_ns) < ROUNDED_NS or (not stamp.mtime_ns % SECOND_NS and 0 < since_ns < SECOND_NS)
-    return same_time and place.size == stamp.size
+    return (same_time or is_copy) and place.size == stamp.size
 
 
 def place_of(path: str, digest: Digest, stamp: StatSignature, published: bool = False) -> Place:

@@ -218,7 +218,7 @@ class Trees:
 
     def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
         """Return whether a directory contains a proper subset of the files of a version that was stored here."""
-        if (listing := self._saved_listing(digest)) is None:
+        if (listing := self.saved_listing(digest)) is None:
             return False
         now, whole = ({each for each in without_modes(of) if each[2] != "folder"} for of in (tree.listing, listing))
         return now < whole
@@ -230,13 +230,13 @@ class Trees:
         """
         entries = tree.listing.entries
         mtimes = {each for entry, each in zip(entries, tree.mtimes_ns, strict=True) if entry.type == "file"}
-        if mtimes != {mtime_ns} or (listing := self._saved_listing(digest)) is None:
+        if mtimes != {mtime_ns} or (listing := self.saved_listing(digest)) is None:
             return False
         sizes = {(entry.path, entry.type, entry.target): entry.size for entry in listing.entries}
         contents = (entry for entry in entries if entry.type != "folder")
         return all(entry.size <= sizes.get((entry.path, entry.type, entry.target), -1) for entry in contents)
 
-    def _saved_listing(self, digest: Digest) -> Listing | None:
+    def saved_listing(self, digest: Digest) -> Listing | None:
         try:
             return Listing.decode((self.folder / f"{digest.hex()}.json").read_bytes())
         except (OSError, InvalidListingError):

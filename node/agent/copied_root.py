@@ -1,0 +1,54 @@
+"""Updates the manifest's locations at the first start on a root that was copied or restored.
+
+Without their times, published files would look like a user's new versions, and old ones would supersede newer ones.
+Private files need no such pass: they are revalidated when they are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from protocol.values import Batch, Place
+from storage.blobstore.copied import identified, seems_modified
+from storage.blobstore.trees import Trees
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+FACT = "store_ctime"  # of `.spore/store`; no copy can preserve it
+PAGE = 1_000  # locations in one query or commit
+
+
+@dataclass(slots=True)
+class RootHashing:
+    """Hashes stored content while the agent starts, and counts the bytes for its progress file."""
+
+    total_bytes: int = 0
+    done_bytes: int = 0
+
+    def intact_among(self, trees: Trees, places: Sequence[Place]) -> tuple[Place, ...]:
+        """Return the locations that have their content, each with its current stat. Blocks."""
+        self.total_bytes += sum(place.size for place in places)
+        found = (identified(trees, place, self._count) for place in places)
+        return tuple(filter(None, found))
+
+    def _count(self, read_bytes: int) -> None:
+        self.done_bytes += read_bytes
+
+
+async def revalidate_copied_root(context: AgentContext, hashing: RootHashing) -> None:
+    manifest = context.manifest
+    status = await context.in_thread((context.store.own / "store").stat)
+    ctime = str(status.st_ctime_ns)
+    if manifest.fact(FACT) == ctime:
+        return
+    changed: list[Place] = []
+    after = ""
+    while page := await manifest.queries.places(after, PAGE):
+        await context.in_thread(changed.extend, (each for each in page if seems_modified(context.store.root, each)))
+        after = page[-1].path
+    intact = await context.in_thread(hashing.intact_among, context.blobstore.trees, changed)
+    await manifest.apply([Batch(places=intact)])
+    await manifest.set_fact(FACT, ctime)
