@@ -51,6 +51,7 @@ from protocol.shutdown.sequence import describe_farewell, describe_unsafe
 from protocol.verdict import Verdict
 from storage.errors import StoreError
 from storage.manifest.file import ManifestRejectedError
+from storage.manifest.manifest import ManifestFailedError
 from storage.mounts import is_on_fuse, network_file_system
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ def run(directory: Path, starting: Starting | None = None) -> int:
     except REFUSALS as error:
         print(f"spore agent: {error}", file=sys.stderr)
         return EXIT_USAGE
-    except (OSError, sqlite3.Error) as error:
+    except (OSError, sqlite3.Error, ManifestFailedError) as error:
         print(f"spore agent: {directory} cannot be used: {error}; check the disk and its permissions", file=sys.stderr)
         return EXIT_USAGE
 
@@ -188,7 +189,7 @@ async def _serve(
             restarts.enforce_grace_period(process.started)
             restarts.pause(agent.fleet.flush_seconds(agent.node))
         try:
-            starting.phase = Phases(agent)
+            starting.phase = Phases(agent, notifier.extend_timeout)
             try:
                 await agent.start()
             except (StoreError, OSError) as error:

@@ -22,6 +22,7 @@ from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
+from node.agent.root_import import RootImport
 from node.agent.run_monitor import RunMonitor
 from node.agent.run_obstacles import Obstacles
 from node.agent.runs import RunLeases
@@ -37,6 +38,7 @@ from node.dbsearch.copies import Copies
 from node.dbsearch.queries import answer
 from node.directories.service import Directories
 from node.enrollment.enrollment import Enrollment
+from node.enrollment.membership import membership_in
 from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
 from node.ingest.sqlite.snapshot import quick_check
@@ -94,6 +96,7 @@ class Agent(AgentContext):
         self.machine = detect(env)
         self._told = fleet  # as read from the file; `self.fleet` adds machine and environment settings
         self._laptop = (directory / LAPTOP_MARK).exists()
+        self._is_issuer = identity.issuer
         self._scope = identity.facts.scope
         here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop, bool(self._scope))
         super().__init__(directory, identity, here, env, report)
@@ -207,7 +210,8 @@ class Agent(AgentContext):
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
         self.stage = Stage.MANIFEST
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
-        await self.catalog.open()
+        membership = await self.in_thread(membership_in, self.directory)
+        await self.catalog.open(membership)
         self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
         size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
         segment = min(64 << 20, size_max // 4)
@@ -251,6 +255,8 @@ class Agent(AgentContext):
         )
         self.stage = Stage.BLOBSTORE
         await revalidate_copied_root(self, self.root_hashing)
+        is_founder = self._is_issuer and not membership.has_joined
+        await RootImport(self, self.catalog, self.root_hashing, self._recovered).run(is_founder)
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_replaced_versions(self)
         freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())

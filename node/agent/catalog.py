@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
 
+from node.enrollment.membership import Membership
 from node.reader import catalog
 from node.runtime.context import DISK_ERRORS, AgentContext
 from protocol.composites import RETIRED
@@ -25,9 +26,9 @@ from protocol.values import NO_DIGEST, Batch, Rows, State
 from storage.blobstore.safe_paths import ensure_folder
 from storage.errors import StoreError
 from storage.files import FileLayer, opened
+from storage.manifest.file import CATALOG
 from storage.manifest.manifest import START
 
-FACT = "catalog"  # the names of the journals that have nothing which this manifest lacks
 # A journal has all of these records. It has another record only if the root stores its content, or it is a tombstone.
 STREAM_RECORDS = (f"{INDEX_KIND}/", f"{PART_KIND}/", f"{RETIRED}/", f"{HELD}/", f"{DELETED}/", LEASES)
 PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
@@ -46,6 +47,7 @@ class CatalogKeeper:
         self._threads = ThreadPoolExecutor(2, thread_name_prefix="catalog")  # an append does not wait for a sync
         self._covered: set[str] = set()
         self._uncovered: list[str] = []
+        self._prefix = ""  # of the journals that this node has written since it last joined
         self._name = ""  # of the journal that receives appends
         self._is_whole = False  # it has received all of the manifest's rows
         self._is_stale = True  # it has missed a change
@@ -56,10 +58,11 @@ class CatalogKeeper:
         self._append_task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
 
-    async def open(self) -> None:
+    async def open(self, membership: Membership) -> None:
         """Find the journals that this manifest has written, and is not behind. Only those may be deleted."""
         context = self._context
-        written = (context.manifest.fact(FACT) or "").split()
+        self._prefix = f"{context.node}+{membership.id}"
+        written = (context.manifest.fact(CATALOG) or "").split()
         for name in await context.in_thread(catalog.journal_names, context.store.root):
             journal, _ = await context.in_thread(catalog.read_journal, context.store.root, name, True)
             if name in written and journal.last_hlc <= context.manifest.last_hlc():
@@ -69,7 +72,15 @@ class CatalogKeeper:
 
     def uncovered(self) -> list[str]:
         """Return the journals that may describe content which the manifest lacks, including those of root peers."""
-        return [name for name in self._uncovered if name not in self._covered]
+        return self._uncovered
+
+    def is_own(self, name: str) -> bool:
+        return name.startswith(self._prefix)
+
+    def cover(self, names: Sequence[str]) -> None:
+        """Let the next rewrite delete these journals, because the manifest now has their rows."""
+        self._covered.update(names)
+        self._uncovered = [name for name in self._uncovered if name not in names]
 
     def invalidate(self) -> None:
         """Have the journal rewritten, because the manifest has changed without `describe`."""
@@ -143,9 +154,9 @@ class CatalogKeeper:
         """Write a new journal, and then delete the covered ones. An attempt after a failure reuses its files."""
         manifest = self._context.manifest
         is_retry = self._name and not self._is_whole
-        name = self._name if is_retry else f"{self._context.node}+{secrets.token_hex(8)}"
+        name = self._name if is_retry else self._prefix + secrets.token_hex(4)
         self._covered.add(name)
-        await manifest.set_fact(FACT, " ".join(sorted(self._covered)))
+        await manifest.set_fact(CATALOG, " ".join(sorted(self._covered)))
         async with self._appending:
             self._name = name
             self._is_whole = self._is_stale = False

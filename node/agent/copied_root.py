@@ -7,18 +7,20 @@ Private files need no such pass: they are revalidated when they are read.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from protocol.values import Batch, Place
 from storage.blobstore.copied import identified, seems_modified
 from storage.blobstore.trees import Trees
+from storage.manifest.manifest import ManifestFailedError
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 FACT = "store_ctime"  # of `.spore/store`; no copy can preserve it
-PAGE = 1_000  # locations in one query or commit
+PAGE = 1_000  # locations in one query
 
 
 @dataclass(slots=True)
@@ -50,5 +52,6 @@ async def revalidate_copied_root(context: AgentContext, hashing: RootHashing) ->
         await context.in_thread(changed.extend, (each for each in page if seems_modified(context.store.root, each)))
         after = page[-1].path
     intact = await context.in_thread(hashing.intact_among, context.blobstore.trees, changed)
-    await manifest.apply([Batch(places=intact)])
-    await manifest.set_fact(FACT, ctime)
+    with suppress(ManifestFailedError):  # an agent must start on a full disk; the next start tries again
+        await manifest.apply([Batch(places=intact)])
+        await manifest.set_fact(FACT, ctime)

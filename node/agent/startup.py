@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,11 +12,14 @@ from node.runtime.context import Stage
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
+IMPORT_SECONDS = 900.0  # systemd waits this much longer, again and again: hashing a large root takes hours
+
 
 class Phases:
     """Reports a starting agent's current step and completed fraction. The progress file's thread calls it."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, extend_timeout: Callable[[float], object] = lambda seconds: None) -> None:
+        self._extend_timeout = extend_timeout
         self._agent = agent
         self._read_before: dict[str, int] = {}  # by phase
 
@@ -24,9 +27,13 @@ class Phases:
         agent = self._agent
         if agent.stage < Stage.MANIFEST:
             return self._reading("reading its manifest", [agent.directory / "manifest.db"], times=1)
+        if agent.stage is Stage.BLOBSTORE:
+            self._extend_timeout(IMPORT_SECONDS)
         hashing = agent.root_hashing
         if agent.stage < Stage.CORE and hashing.total_bytes:
             return "verifying the content of its root", min(0.99, hashing.done_bytes / hashing.total_bytes)
+        if agent.stage is Stage.BLOBSTORE:
+            return "reading its root", None
         if agent.stage < Stage.CORE:
             return self._reading("reading its log", (agent.directory / "wal").glob("*.wal"), times=2)
         if agent.stage < Stage.SESSIONS:

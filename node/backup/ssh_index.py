@@ -51,6 +51,7 @@ def note(record: Record) -> str:
     """Format a record as an index line."""
     if record.state is not State.LIVE:
         gone = {"name": record.name, "hlc": record.hlc, "origin": record.origin, "removed": True}
+        gone |= {"state": int(record.state), "meta": record.meta}  # they limit which versions it deletes
         return json.dumps(gone, ensure_ascii=False, separators=(",", ":"))
     facts = {
         "name": record.name,
@@ -69,9 +70,11 @@ def noted(line: str) -> Record | None:
     """Parse an index line. Return None if it is invalid, for example truncated."""
     try:
         facts = json.loads(line)
+        meta = tuple((str(key), value) for key, value in facts.get("meta", ()))
         if "removed" in facts:
             name, hlc, origin = str(facts["name"]), int(facts["hlc"]), str(facts["origin"])
-            return Record(name, hlc, origin, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+            state = State(facts.get("state", State.DELETED))
+            return Record(name, hlc, origin, NO_DIGEST, NO_DIGEST, 0, state=state, meta=meta)
         return Record(
             str(facts["name"]),
             int(facts["hlc"]),
@@ -80,7 +83,7 @@ def noted(line: str) -> Record | None:
             bytes.fromhex(facts["blake3"]),
             int(facts["size"]),
             int(facts["mode"]),
-            meta=tuple((str(key), value) for key, value in facts["meta"]),
+            meta=meta,
         )
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, AttributeError):
         return None

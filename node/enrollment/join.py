@@ -20,6 +20,7 @@ from pathlib import Path
 
 from node.enrollment.host_entry import PORTS_MAX, Whereabouts
 from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
+from node.enrollment.membership import note_join
 from node.host.addresses import is_free_port, source_address
 from node.host.atomic_files import open_lock
 from node.pki.admission import PeerRejectedError
@@ -97,6 +98,7 @@ def join_cluster(
             granted = _ask_issuers([*issuers, *parsed.endpoints()], parsed, question, clock)
             write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
             write_installed(directory, granted.config)
+            note_join(directory)
             forget_cluster(directory / MANIFEST, node)
             identity = install_identity(
                 directory,

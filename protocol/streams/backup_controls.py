@@ -37,6 +37,13 @@ def stream_described_by(name: str) -> str | None:
     return retired[0] if retired else deleted_stream(name) or controlled_stream(name)
 
 
+def stream_or_run_of(name: str) -> str | None:
+    """Like `stream_described_by`, but also for the records below a run's lease, such as the reports of its attempts."""
+    if name.startswith(LEASES):
+        return stream_of(name.removeprefix(LEASES).partition("/")[0])
+    return stream_described_by(name)
+
+
 def is_committing(view: StreamView, stream: str) -> bool:
     """Whether a record that describes a stream is not on disk yet. Its commit may fail, so pruning must wait."""
     return any(stream_described_by(name) == stream for name in view.ctx.names_being_committed())

@@ -112,7 +112,7 @@ class Adoption:
         kept = next((version for version in candidates if not self._outlived(version)), None)
         if kept is None:
             return Judgement(Availability.GONE, record, self._outlived(record))
-        if left_ms and self._is_forgotten(record, left_ms):
+        if self.is_forgotten(record, left_ms):
             why = Reason(Code.DELETED, f"no node has a record of {record.name} any more, so it may have been deleted")
             return Judgement(Availability.GONE, record, why)
         return Judgement(Availability.THERE if self._is_there(kept) else Availability.MISSING, kept)
@@ -170,9 +170,9 @@ class Adoption:
             return False
         return self.has_content(record)
 
-    def _is_forgotten(self, record: Record, left_ms: int) -> bool:
+    def is_forgotten(self, record: Record, left_ms: int) -> bool:
         """Whether an unknown name may have been deleted: its node has been offline longer than tombstones are kept."""
-        return self.ctx.now_ms - left_ms > TOMBSTONE_MS and not self.ctx.versions(record.name)
+        return 0 < left_ms < self.ctx.now_ms - TOMBSTONE_MS and not self.ctx.versions(record.name)
 
     def _take_over(self, event: Adopt, record: Record) -> None:
         """Write an adopted artifact to the WAL and manifest under `record`, then start replicating it."""

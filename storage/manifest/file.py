@@ -21,6 +21,8 @@ MODE = 0o600
 SIDECARS = ("-shm", "-wal")  # moved in this order, before the database: a new file must never find an old log
 REBUILD = "stop the agent and run `spore verify --rebuild`"
 REBUILT = "rebuilt"  # a fact: the manifest may lack private copies, so none may be deleted as an orphan
+SALVAGE = "salvage"  # a fact: the names of the files that `rebuild` has set aside since the last start
+CATALOG = "catalog"  # a fact: the names of the root's journals that have nothing which this manifest lacks
 STAMP_MAX = (1 << 63) - 1  # SQLite's largest integer; a larger salvaged value is corrupt
 SALVAGED_FACTS = ("boot", "last_hlc")  # peers remember these values, so a rebuild should not lower them
 
@@ -124,13 +126,15 @@ def _fact(connection: sqlite3.Connection, key: str) -> str | None:
 
 
 def rebuild(path: Path, files: FileLayer | None = None) -> Path | None:
-    """Rename the manifest and create an empty one, which the next start fills from the WAL, files and peers.
+    """Rename the manifest and create an empty one, which the next start fills from the WAL, the root and peers.
 
     The agent must be stopped. Return the old file's new path, or None if there was no file. Raises `OSError`.
     """
     layer = files or FileLayer()
     salvaged = _salvage(path) if path.exists() else {}
     aside = _move_aside(path, layer)
+    if aside is not None:
+        salvaged[SALVAGE] = f"{salvaged.get(SALVAGE, '')} {aside.name}"
     _keep_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA journal_mode=WAL")
@@ -147,9 +151,10 @@ def _salvage(path: Path) -> dict[str, str]:
         # Read-only: a writing connection would checkpoint the log into the corrupt file when it closes.
         with closing(connect_reader(path)) as connection:
             facts = {key: _fact(connection, key) for key in SALVAGED_FACTS}
+            unread = {SALVAGE: _fact(connection, SALVAGE) or ""}
     except (sqlite3.Error, UnicodeDecodeError):
         return {}
-    return {key: text for key, text in facts.items() if text and text.isascii() and _plausible(text)}
+    return unread | {key: text for key, text in facts.items() if text and text.isascii() and _plausible(text)}
 
 
 def _plausible(text: str) -> bool:

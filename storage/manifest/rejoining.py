@@ -20,7 +20,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from storage.manifest.file import REBUILT, SET_FACT
+from storage.manifest.file import CATALOG, REBUILT, SALVAGE, SET_FACT
 from storage.manifest.lookups import BUSY_SECONDS
 from storage.manifest.migrations import migrate
 
@@ -44,6 +44,7 @@ def forget_cluster(path: Path, node: str) -> int:
         for table in _FORGET:
             connection.execute(f"DELETE FROM {table}")  # noqa: S608 - our own names
         connection.execute(_FORGET_SCAN)
+        connection.execute("DELETE FROM facts WHERE key IN (?, ?)", (CATALOG, SALVAGE))
         connection.execute(_RENAME, (node,))
         connection.execute(SET_FACT, (REBUILT, "1"))  # private copies without rows must not be deleted as orphans
         connection.execute("COMMIT")

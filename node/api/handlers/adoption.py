@@ -18,7 +18,8 @@ from protocol.composites import is_index
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.holds import hold_of
 from protocol.names import called, is_composite
-from protocol.streams.backup_controls import known_controls, leased_run, newest_controls, stream_described_by
+from protocol.streams.backup_controls import known_controls, newest_controls, stream_or_run_of
+from protocol.streams.leases import LEASES
 from protocol.transfers.adoption import Availability
 from protocol.values import NO_DIGEST, Record, State
 from protocol.wire.fields import WireError
@@ -45,6 +46,8 @@ class AdoptionHandler:
 
     def _judge(self, record: Record, left_ms: int) -> tuple[str, Reason]:
         core = self.agent.core
+        if record.name.startswith(LEASES) and core.adoption.is_forgotten(record, left_ms):
+            return "gone", NO_REASON
         if not is_composite(record.name):
             return "there" if self._displaces_writer(record) else "recorded", NO_REASON
         standing, _, why = core.adoption.judge(record, left_ms)
@@ -58,8 +61,8 @@ class AdoptionHandler:
 
     def _displaces_writer(self, record: Record) -> bool:
         """Whether this is a lease of a run that is live in this cluster. Its writer would stop."""
-        run = leased_run(record.name)
-        lease = None if run is None else self.agent.runs.lease(run)
+        run = record.name.removeprefix(LEASES).partition("/")[0]
+        lease = self.agent.runs.lease(run) if record.name.startswith(LEASES) else None
         return lease is not None and self.agent.runs.state(lease) == RUNNING
 
     async def _record(self, records: list[Record]) -> None:
@@ -128,7 +131,7 @@ def _checked(record: Record | None) -> Record:
     try:
         if record is None or record.state is not State.LIVE:
             raise WireError("it is malformed")
-        if not (is_composite(record.name) or (stream_described_by(record.name) and record.digest == NO_DIGEST)):
+        if not (is_composite(record.name) or (stream_or_run_of(record.name) and record.digest == NO_DIGEST)):
             raise WireError(f"{record.name} does not belong to a stream")
         return unpack_record(pack_record(record))
     except (WireError, ValueError, TypeError) as error:

@@ -1,4 +1,4 @@
-"""The storage that holds backed-up streams: a bucket, an SSH host, or a copy of an SSH backup in a directory.
+"""The storage that holds backed-up streams: a bucket or an SSH host.
 
 Keys are relative to the backup's prefix or directory. Everything here blocks.
 """
@@ -24,7 +24,6 @@ from node.objectstore.values import ANYTHING, Info, Source
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import NO_DIGEST, Record
 from storage.errors import BlobChangedError
-from storage.portable.walk import files_below, ignore_error
 
 if TYPE_CHECKING:
     from node.objectstore.bucket import Bucket
@@ -75,24 +74,6 @@ class BucketTarget:
     def delete(self, keys: Sequence[str]) -> None:
         with ThreadPoolExecutor(DELETIONS_AT_ONCE, thread_name_prefix="outside") as threads:
             list(threads.map(self.bucket.delete, (self._prefix + key for key in keys)))
-
-
-class DirectoryTarget:
-    """Raises OSError."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    def objects(self, prefix: str) -> Iterator[Info]:
-        top = self._folder / prefix
-        paths = [top / path for path in files_below(top, ignore_error)]
-        for path in sorted(filter(Path.is_file, paths)):
-            yield Info(str(path.relative_to(self._folder)), path.stat().st_size, "")
-
-    def read(self, info: Info, write: Write) -> None:
-        with (self._folder / info.key).open("rb") as file:
-            while block := file.read(CHUNK_BYTES):
-                write(memoryview(block))
 
 
 class SshTarget:

@@ -30,9 +30,10 @@ def _folder_or_bucket(context: click.Context, argument: click.Parameter, text: s
 def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -> None:
     """Recover missing artifacts from a dead node's disk or a backup.
 
-    LEFT is the data directory of a stopped node, or a backup that agents wrote: a directory, or an s3://, gs:// or
-    az:// URL. The disk may be mounted anywhere, also read-only. Artifacts with enough live copies, and deleted or
-    superseded versions, are skipped. Exits 1 if an artifact could not be read or imported.
+    LEFT is the data directory of a stopped node, a root, or a backup that agents wrote: a directory, or an s3://, gs://
+    or az:// URL. It may be a copy, and read-only. Artifacts with enough live copies, and deleted or superseded
+    versions, are skipped. A run from another cluster's disk becomes NAME-adopted-1 if its name is taken. Exits 1 if an
+    artifact could not be read or imported.
     """
     from node.workflows.adopt import adopt_from
 

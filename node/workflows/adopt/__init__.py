@@ -1,4 +1,4 @@
-"""Disaster recovery: imports artifacts from an offline data directory, a bucket or an SSH backup."""
+"""Disaster recovery: imports artifacts from an offline data directory, a root, a bucket or an SSH backup."""
 
 from pathlib import Path
 
@@ -17,13 +17,9 @@ def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[
             from node.workflows.adopt.from_bucket import restore
 
             return delivery, restore(delivery, source, directory)
-        from node.workflows.adopt.from_ssh_copy import adopt_backup, is_backup
-
-        if is_backup(source):
-            return delivery, adopt_backup(delivery, source)
         from node.workflows.adopt.from_disk import adopt_disk
 
-        return delivery, adopt_disk(delivery, source, root or source / "files")
+        return delivery, adopt_disk(delivery, source, root)
 
 
 def adopt_stream(directory: Path, name: str) -> bool:

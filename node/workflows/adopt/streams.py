@@ -17,12 +17,10 @@ from node.workflows.adopt.submit import PAGE_BYTES, Attempt, Content, Delivery, 
 from node.workflows.errors import row_code
 from protocol.composites import Numbers, is_index, needs_of, position_of, retired_epoch
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.holds import held_snapshot
 from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.streams.backup_controls import newest_controls
-from protocol.streams.trash import deleted_stream
+from protocol.streams.backup_controls import newest_controls, stream_or_run_of
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")
@@ -50,6 +48,8 @@ class StreamAdoption:
         with suppress(AgentResponseError):  # an older agent knows no holds
             self._judge([record for record in ancestry if not retired_epoch(record.name)])
         self._judge([record for record in ancestry if retired_epoch(record.name)])
+        if not groups:
+            return
         may_revive = True
         for group in groups:
             self._import(group)
@@ -129,14 +129,13 @@ def _in_new_epoch(group: Group) -> list[Record]:
 
 
 def streams_in(records: Iterable[Record]) -> Iterator[tuple[list[Record], list[Group]]]:
-    """Sort a disk's records into streams. Yields the retirements and holds, and the groups of each."""
+    """Sort a disk's records into streams. Yields the control records and the groups of each."""
     retirements: dict[str, list[Record]] = {}
     streams: dict[str, dict[str, dict[int, Record]]] = {}
     for record in records:
-        if retired := retired_epoch(record.name) or held_snapshot(record.name):
-            retirements.setdefault(retired[0], []).append(record)
-        elif deleted := deleted_stream(record.name):
-            retirements.setdefault(deleted, []).append(record)
+        if described := stream_or_run_of(record.name):
+            retirements.setdefault(described, []).append(record)
+            streams.setdefault(described, {})
         elif is_composite(record.name):
             epoch, number = position_of(record.name)
             streams.setdefault(called(record.name), {}).setdefault(epoch, {})[number] = record

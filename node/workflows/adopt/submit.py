@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 from node.ipc.client import Client, request_line, response_error
+from node.reader.content import Copy
 from node.workflows.errors import row_code
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.names import called, is_folder
 from protocol.values import Record
-from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import StoreError
 
 NO_CONTENT = Reason(Code.FILE_MISSING, "the disk or backup does not contain this artifact's content")
@@ -37,7 +36,7 @@ class StreamedContent(NamedTuple):
     stream: Callable[[Callable[[memoryview], object]], None]
 
 
-Content = Path | bytes | StreamedContent | FolderBlob
+Content = Copy | bytes | StreamedContent
 Row = dict[str, Any]
 
 
@@ -162,28 +161,26 @@ def _send(client: Client, number: int, record: Record, content: Content) -> None
     if isinstance(content, bytes):
         client.sock.sendall(request_line(number, "put", arguments) + content)
         return
-    if isinstance(content, StreamedContent):
-        client.sock.sendall(request_line(number, "put", arguments))
-        _send_stream(client, content, record.size)
-        return
-    if not isinstance(content, Path):
-        if content.size != record.size:
-            raise OSError(f"{content.place.path} has changed since it was accepted; use `spore put` to store it")
-        client.sock.sendall(request_line(number, "put", arguments))
-        for block in _archive(content):
-            client.sock.sendall(block)
-        return
-    with content.open("rb") as file:
-        if file.seek(0, 2) != record.size:
-            raise OSError(f"{content} has changed since it was accepted; use `spore put` to store it")
-        file.seek(0)
-        client.sock.sendall(request_line(number, "put", arguments))
-        for block in _blocks(file, record.size):
-            client.sock.sendall(block)
+    if isinstance(content, Copy):
+        if content.size() != record.size:
+            raise OSError(f"{content.path} has changed since it was accepted; use `spore put` to store it")
+        content = StreamedContent(partial(_read_copy, content, record.size))
+    client.sock.sendall(request_line(number, "put", arguments))
+    _send_stream(client, content, record.size)
+
+
+def _read_copy(copy: Copy, size: int, write: Callable[[memoryview], object]) -> None:
+    try:
+        for block in copy.blocks(0, size):
+            write(memoryview(block))
+    except ConnectionError:
+        raise
+    except (OSError, StoreError) as error:
+        raise UnreadableSourceError(str(error)) from None
 
 
 def _send_stream(client: Client, content: StreamedContent, size: int) -> None:
-    """Send exactly `size` bytes, padding with zeros after a read error, like `_blocks`."""
+    """Send exactly `size` bytes, padding with zeros after a read error, so that the agent's digest check fails."""
 
     def write(piece: memoryview) -> None:
         nonlocal size
@@ -196,26 +193,3 @@ def _send_stream(client: Client, content: StreamedContent, size: int) -> None:
         while size:
             write(memoryview(bytes(min(BLOCK_BYTES, size))))
         raise
-
-
-def _archive(folder: FolderBlob) -> Iterator[bytes]:
-    """Yield the directory's archive, padding with zeros after a read error, like `_blocks`."""
-    done = 0
-    while done < folder.size:
-        block = bytearray(min(BLOCK_BYTES, folder.size - done))
-        with suppress(StoreError):
-            folder.read_into(memoryview(block), done)
-        yield bytes(block)
-        done += len(block)
-
-
-def _blocks(file: BinaryIO, size: int) -> Iterator[bytes]:
-    """Yield exactly `size` bytes. Unreadable parts become zeros, so that the agent's digest check rejects the file."""
-    while size:
-        wanted = min(BLOCK_BYTES, size)
-        try:
-            block = file.read(wanted)
-        except OSError:
-            block = b""
-        yield block or bytes(wanted)
-        size -= len(block) or wanted
