@@ -65,19 +65,17 @@ from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import Fleet, Host, split_address
-from protocol.names import OWN_FOLDER
 from protocol.streams.durability import Demand, is_durable
 from protocol.values import Digest, Place, Record
 from protocol.verdict import MemberVerdict
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.blobstore.locations import BlobStoreLookups
-from storage.blobstore.shared_root import others
+from storage.blobstore.shared_root import seems_shared
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from storage.manifest.file import REBUILT
 from storage.manifest.manifest import Manifest
-from storage.mounts import network_file_system
 from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
@@ -206,7 +204,7 @@ class Agent(AgentContext):
         if self._root_warning:
             self.report(Report("warning", "root_not_expanded", self._root_warning))
         await self.in_thread(lambda: root.mkdir(parents=True, exist_ok=True))
-        shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(self._seems_shared, root, files)
+        shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(seems_shared, files, root, self.node)
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
         self.stage = Stage.MANIFEST
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
@@ -284,10 +282,6 @@ class Agent(AgentContext):
                 why = f"{health.trouble}; the agent is restarting, and will open or recreate its storage at that path"
                 self.halt(Reason(Code.STORE_UNAVAILABLE, why))
             await asyncio.sleep(PROBE_SECONDS)
-
-    def _seems_shared(self, root: Path, files: FileLayer) -> bool:
-        """Whether other nodes may share this storage root: it is a network mount or has their marker files."""
-        return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, self.node))
 
     def _recover(self) -> tuple[f.Entry, ...]:
         """Return the WAL entries that the previous run did not release. Unreadable entries are reported and kept."""

@@ -18,7 +18,7 @@ from node.reader.store import Reader
 from node.reader.unnamed_records import unnamed_records
 from protocol.clock import HybridClock
 from protocol.effects import Entry, Inline, Report
-from protocol.maintenance.journals import IMPORTED_FACT, Importer, Treatment
+from protocol.maintenance.journals import IMPORTED_FACT, Importer, Treatment, in_new_cluster
 from protocol.names import (
     INDEX_KIND,
     OWN_FOLDER,
@@ -30,6 +30,7 @@ from protocol.names import (
     private_facts,
 )
 from protocol.values import NO_DIGEST, Batch, Holding, NodeId, Place, Record, Rows, State
+from storage.blobstore.shared_root import seems_shared
 from storage.files import FileLayer
 from storage.manifest.file import REBUILT, SALVAGE
 from storage.manifest.migrations import SchemaTooNewError
@@ -116,8 +117,12 @@ class RootImport:
     def _consider(self, name: str, writer: NodeId, treatment: Treatment) -> None:
         journal, damaged = read_journal(self._root, name)
         if treatment is Treatment.IMPORT:
+            if not self._keeper.is_own(name):
+                journal.records = {
+                    key: in_new_cluster(each, self._context.node) for key, each in journal.records.items()
+                }
             self._imported.append(journal)
-            self._predecessors.add(writer)
+            self._succeed(writer)
         elif count := sum(1 for _ in self._unlisted(journal)):
             self._keeps_content = True
             message = (
@@ -129,6 +134,16 @@ class RootImport:
         is_readable = journal.cluster and len(damaged) < 2
         if is_readable and writer in self._predecessors:
             self._replaced.append(name)
+
+    def _succeed(self, writer: NodeId) -> None:
+        """Take the place of the node that had this root. Its marker would make the root look shared."""
+        if writer in self._predecessors:
+            return
+        self._predecessors.add(writer)
+        store = self._context.store
+        (store.own / "members" / writer).unlink(missing_ok=True)
+        is_in_group = bool(self._context.fleet.nfs_members(store.node))
+        store.shared = is_in_group or seems_shared(FileLayer(), store.root, store.node)
 
     def _unlisted(self, journal: Journal) -> Iterator[str]:
         for path, digest in journal.files.items():
@@ -153,7 +168,7 @@ class RootImport:
         places = tuple(map(self._taken_over, intact))
         digests = () if context.fleet.host(context.node).excluded else {place.digest for place in places}
         holdings = tuple(Holding(context.node, context.store.uuid, digest, seq) for digest in digests)
-        new = tuple(record for record in records if self._known.record(record.key) != record)
+        new = tuple(record for record in dict.fromkeys(records) if self._known.record(record.key) != record)
         return Batch(Rows(new, holdings), places)
 
     def _candidates(self, reader: Reader, records: Iterable[Record]) -> Iterator[Place]:

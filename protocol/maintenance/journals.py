@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from protocol.clock import stamp_ms
 from protocol.replication.retention import TOMBSTONE_MS
-from protocol.values import Hlc, NodeId
+from protocol.values import Hlc, NodeId, Record, State
 
 IMPORTED_FACT = "imported_ms"
 # After an import, a snapshot may look abandoned only because its other holders are not known or adopted yet.
@@ -44,3 +44,8 @@ class Importer:
         if self.is_founder and self.is_empty:
             return Treatment.IMPORT
         return Treatment.IGNORE if may_be_peer and self.is_root_shared else Treatment.KEEP
+
+
+def in_new_cluster(record: Record, founder: NodeId) -> Record:
+    """Make the founder the author of an old tombstone. Peers refuse one from an unknown node, and never catch up."""
+    return record if record.state is State.LIVE else replace(record, origin=founder)

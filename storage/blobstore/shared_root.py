@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from protocol.names import NODE_PATTERN, PRIVATE_FOLDERS, is_folder_path, private_facts
+from protocol.names import NODE_PATTERN, OWN_FOLDER, PRIVATE_FOLDERS, is_folder_path, private_facts
 from protocol.values import Digest, NodeId, Place, Record
 from storage.archive.tree import read_tree
 from storage.blobstore.claims import Claims
@@ -33,6 +33,7 @@ from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
 from storage.errors import BlobChangedError, FileGoneError, storage_errors
 from storage.files import FileLayer, opened, write_synced
+from storage.mounts import network_file_system
 from storage.portable.no_follow import FILE_FLAGS
 
 NONCE_BYTES_MAX = 64
@@ -146,6 +147,11 @@ class SharedRoot:
             finally:
                 self.files.close(fd)
         return False
+
+
+def seems_shared(files: FileLayer, root: Path, node: NodeId) -> bool:
+    """Whether other nodes may share a root: it is a network mount or has their marker files."""
+    return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, node))
 
 
 def others(files: FileLayer, own: Path, node: NodeId) -> list[NodeId]:

@@ -198,12 +198,15 @@ def test_a_new_cluster_with_other_names_and_kinds_imports_an_old_root(old, monke
         fleet.until(
             lambda: not list(new.root.glob(".spore/catalog/home+*")), "its journal is replaced", GENEROUS_SECONDS
         )
+        with Machine(fleet.folder / "next").join(token_of(fleet), "next") as machine:
+            assert machine.spore("restore", "run7", machine.outputs) == 0, machine.said()
+            train(machine, "other", 1)  # it has caught up with all imported records
+        fleet.spore("new", "rm", "watch/other", "--yes")
         fleet.kill("new")
         fleet.sections = KINDS
         (new.folder / "distributed_hosts.yaml").write_text(fleet.hosts_file())
         fleet.start()
         assert_all_is_back(fleet, old, "new")
-        assert_next_attempt_resumes(fleet)
 
 
 @pytest.mark.parametrize("way", ["start", pytest.param("adopt", marks=soak)])
@@ -252,7 +255,7 @@ def test_a_node_that_joins_keeps_its_old_data_for_adopt_and_does_not_bring_it_ba
         shutil.copytree(old / "files", home.root, symlinks=True)
         for name in ("manifest.db", "membership"):
             shutil.copyfile(old / name, home.folder / name)
-        token = fleet.spore("issuer", "token", "--node", "home").stdout.strip()
+        token = fleet.spore("issuer", "token").stdout.strip()
         assert spore("join", token, home.folder, "--node", "home", "--anew").returncode == 0
         fleet.start("home")
         logged(fleet, "home", "root_not_imported")
