@@ -250,7 +250,7 @@ class _Job:
         """Restore the first snapshot that can be assembled. With `salvage`, none that was stored whole is skipped."""
         troubles: list[str] = []
         # An older agent does not state `was_stored`.
-        tries: list[tuple[Row, bool]] = [(row, salvage and row.get("was_stored", row["available"])) for row in rows]
+        tries = [(row, salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
         if salvage:
             tries.append((rows[0], True))  # some files of an unfinished upload are better than none
         for row, salvages in tries:
