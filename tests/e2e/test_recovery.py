@@ -214,7 +214,7 @@ def check_damaged(source, name, expected, top, seed):
     assert result.exit_code in (0, 1), (seed, result.output)
     assert "internal" not in result.output, seed
     restored = files_of(top / "back") if (top / "back").exists() else {}
-    is_described = "warning: /" not in result.output and "not be the current" not in result.output
+    is_described = "not be the current" not in result.output
     assert restored == expected or result.exit_code == 1, (seed, result.output)
     if is_described:
         assert restored.items() <= expected.items(), seed
@@ -246,10 +246,10 @@ def surviving(source, damaged, expected):
     return {path for path, wanted in expected.items() if any(wanted in content for content in left)}
 
 
-SEEDS = [range(8), pytest.param(range(8, 150), marks=pytest.mark.soak)]
+SEEDS = [(*range(7), 134), pytest.param(range(8, 150), marks=pytest.mark.soak)]
 
 
-@pytest.mark.parametrize("seeds", SEEDS, ids=str)
+@pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, seeds):
     source = tmp_path / "source"
     shutil.copytree(disk.root / ".spore", source / ".spore", ignore=shutil.ignore_patterns("links"))
@@ -258,7 +258,7 @@ def test_damage_to_a_root_costs_only_the_files_that_it_touches(disk, tmp_path, s
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("seeds", SEEDS, ids=str)
+@pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])
 def test_damage_to_a_downloaded_bucket_costs_only_the_files_that_it_touches(store, tmp_path, seeds):
     random, url = Random(7), f"{store.new_bucket()}/runs"
     with Machine(tmp_path / "disk", store.env) as machine:

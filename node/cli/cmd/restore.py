@@ -175,10 +175,13 @@ def _from_stores(
         version = choice.snapshot or matching(name, versions, choice.at, choice.node)[0]["snapshot"]
         _report(restore_version(store, data, name, version, target), target, as_json)
         return
+    doubt = "" if choice.snapshot else store.doubt(name)
+    if doubt and is_directory:  # first, because missing files end the command with their own error
+        _warn(f"this may not be the current snapshot of {name}: {doubt}")
     _restore(data, name, target, choice, keep_extra, as_json, only)
     _name_other_directories(data, name, [f"--store={root}" for root in store.reader.roots])
-    if not choice.snapshot and (doubt := store.doubt(name)):
-        message = f"this may not be the current snapshot of {name}: {doubt}; `spore runs` lists those without a name"
+    if doubt:
+        message = f"a description of {name} is lost; `spore runs` lists the snapshots that have no name"
         raise CommandError(message, code=Code.DATA_DAMAGED)
 
 
