@@ -199,8 +199,8 @@ def test_a_new_cluster_with_other_names_and_kinds_imports_an_old_root(old, monke
             lambda: not list(new.root.glob(".spore/catalog/home+*")), "its journal is replaced", GENEROUS_SECONDS
         )
         with Machine(fleet.folder / "next").join(token_of(fleet), "next") as machine:
-            assert machine.spore("restore", "run7", machine.outputs) == 0, machine.said()
             train(machine, "other", 1)  # it has caught up with all imported records
+            assert machine.spore("restore", "run7", machine.disk / "restored") == 0, machine.said()
         fleet.spore("new", "rm", "watch/other", "--yes")
         fleet.kill("new")
         fleet.sections = KINDS
@@ -229,6 +229,7 @@ def test_adopt_brings_back_runs_holds_and_rollbacks(old, part):
         assert_all_is_back(fleet, old, "new")
 
 
+@soak
 def test_a_foreign_root_does_not_displace_a_run_with_the_same_name(old):
     with running({"home": {}}, KINDS) as fleet:
         root = fleet.nodes["home"].root
