@@ -26,7 +26,7 @@ from node.agent import supervisor
 from node.agent.agent import Agent
 from node.agent.preemption import PreemptionMonitor
 from node.agent.safety import group
-from node.agent.safety.snapshots import confirm_snapshot
+from node.agent.safety.repair import confirm_late
 from node.agent.shutdown import FinalFlush
 from node.agent.startup import Phases
 from node.api.server import ApiServer, SocketBindError
@@ -248,7 +248,7 @@ class _Process:
         self.agent.inspect_for_peer = partial(group.answer, self.agent)
         self.agent.web.remove_node = partial(self.service.route("remove"), keep_token=True)  # for `spore leave`
         self.agent.start_mirrors()
-        self.agent.finish_runs_late(partial(confirm_snapshot, self.agent))
+        self.agent.finish_runs_late(partial(confirm_late, self.agent))
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._signalled(loop))

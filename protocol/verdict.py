@@ -59,6 +59,7 @@ class FileReport:
     complete: bool = False  # every directory was read
     pending: Mapping[str, Reason] = field(default_factory=dict)  # by path or name: why its latest state is not recorded
     unprotected: Sequence[FileGroup] = ()
+    awaits_verifier: bool = False  # only change detection says so far that the files are stored
 
 
 class MemberVerdict(NamedTuple):
@@ -121,6 +122,8 @@ def decide(evidence: Evidence) -> Verdict:
     obstacles += lacking.values()
     if not copies.complete and not evidence.store_trouble:
         obstacles.append(Obstacle("", 0, COPIES_UNCHECKED, general=True))
+    if files.awaits_verifier and not obstacles:
+        obstacles.append(Obstacle("", 0, STORE_UNCHECKED, general=True))
     obstacles += [Obstacle(node, 0, said.why, general=True) for node, said in evidence.group.items() if not said.safe]
     unprotected = tuple(group for group in files.unprotected if not is_ignored(group, evidence.ignore))
     reasons = [_about(each.name, each.why) for each in obstacles[:1]]

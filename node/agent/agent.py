@@ -119,6 +119,7 @@ class Agent(AgentContext):
         obstacles = Obstacles(self, self.watches, self.limits, self.external)
         self.run_monitor = RunMonitor(self, self.runs, obstacles, self.is_snapshot_durable)
         self.alerts = Alerts(self, self.run_monitor)
+        self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from node.agent import shared_root
-from node.agent.safety.holding import check_held
 from node.agent.snapshot_sync import SnapshotSyncDriver
+from node.agent.verifier.holding import check_held
 from protocol import effects as f
 from protocol import events as e
 from protocol.effects import Report

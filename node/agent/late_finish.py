@@ -33,7 +33,7 @@ FILE_NAME = "succeeded.json"
 POLL_SECONDS = 1.0
 CONFIRM_SECONDS = 10.0  # for the holders; the next pass asks them again
 
-Confirm = Callable[[Record, float], Awaitable[Reason]]  # see `node.agent.safety.snapshots.confirm_snapshot`
+Confirm = Callable[[Record, float], Awaitable[Reason]]  # see `node.agent.safety.repair.confirm_late`
 
 
 @dataclass(slots=True)

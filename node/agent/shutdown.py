@@ -111,15 +111,16 @@ class FinalFlush:
         await within(agent, min(deadline, until + seconds), work)
 
     async def _confirm(self, inspection: Inspection, deadline: float) -> None:
-        """If the machine will be destroyed, ask peers and buckets to confirm all copies, after new data is uploaded."""
-        if not self._machine_goes:
-            return
+        """Once new data is uploaded, verify the files. If the machine will be destroyed, have all copies confirmed."""
         agent = self._agent
 
         async def work() -> None:
-            while self._outside.at_risk() and self._has_takers():  # noqa: ASYNC110 - peers and buckets both end it
+            while self._machine_goes and self._outside.at_risk() and self._has_takers():  # noqa: ASYNC110
                 await asyncio.sleep(LINGER_SECONDS)
-            await inspection.audit(deadline - REPORT_SECONDS)
+            if inspection is self._inspection:  # the early one only starts to move last copies
+                await inspection.verify(deadline, everywhere=self._machine_goes)
+            if self._machine_goes:
+                await inspection.audit(deadline - REPORT_SECONDS)
 
         await within(agent, deadline, work)
 

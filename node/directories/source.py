@@ -16,7 +16,7 @@ from node.watch import content
 from node.watch.access import Access
 from node.watch.parts import Parts
 from node.watch.paths import parent_of
-from node.watch.scan import NO_STAMP, stamp_of
+from node.watch.scan import NO_STAMP
 from storage.archive.layout import Layout
 from storage.archive.layout import Listing as ArchiveListing
 from storage.blobstore.leases import OpenState, writer_of
@@ -31,6 +31,7 @@ from storage.portable.tar_format import ENTRIES_MAX, stays_inside
 from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
+from storage.snapshots.stamps import stamp_of
 
 SAME_TICK_NS = 2 * 10**9  # on the coarsest file systems, a write this soon after another one changes no timestamp
 DIRTY_NS = 60 * 10**9  # a write to a mapped page changes no timestamp until the kernel has written the page back

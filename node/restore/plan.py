@@ -15,13 +15,13 @@ from node.restore.local import LocalData
 from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.content import has_content
 from node.watch.exclusions import Scope, exclusion, scope_in
-from node.watch.scan import stamp_of
 from protocol.streams.local_files import Choice
 from storage.errors import FileChangingError
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import NAME_BYTES_MAX, Entry, decode
 from storage.snapshots.listing import Listing, joined
+from storage.snapshots.stamps import stamp_of
 
 
 @dataclass(slots=True)

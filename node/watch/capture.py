@@ -31,16 +31,18 @@ from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
 from node.watch.save_gate import SaveGate
-from node.watch.scan import NO_STAMP, OUTDATED, stamp_of
+from node.watch.scan import NO_STAMP, OUTDATED
 from node.watch.settings import Settings
 from protocol.errors import Code, Reason, reason_of
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes
+from storage.blobstore.own_links import ctime_while_linked
 from storage.errors import FileChangingError, NoSpaceError
 from storage.portable.no_follow import FILE_FLAGS
 from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing
 from storage.snapshots.packs import PACKED_BYTES_MAX
+from storage.snapshots.stamps import stamp_of
 
 
 class Captured(NamedTuple):
@@ -181,7 +183,7 @@ class Capture:
         if old.path in self._listing.index.open_files or hides_writes(fd):
             return False
         is_as_restored = status.st_ctime_ns <= self._restored_ns
-        return is_as_restored or self.files.own_links.was_unlinked(old, status)
+        return is_as_restored or stamp_of(status, ctime_while_linked(status)) == old.stamp
 
     def _is_continuous(self, file: SourceFile) -> bool:
         """Whether a file is recorded as continuous, or was so until its command ended and the record was deleted."""

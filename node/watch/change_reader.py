@@ -130,6 +130,7 @@ class ChangeReader:
         """
         if store_share(path, self._settings):
             self._listing.remove(path)  # its first files may have been listed before it was recognized
+            self._update.withheld.add(path)
             return
         self._check_time()
         folder = Path(self._access.root, path)
@@ -237,6 +238,8 @@ class ChangeReader:
                 self._read_or_defer(folder, partial(self._read_files, folder, singles))
             for files in sets:
                 self._read_or_defer(joined(folder, files.lock), partial(self._read_set, folder, files))
+                if joined(folder, files.lock) in self._update.pending:
+                    self._update.withheld.update(joined(folder, name) for name in files.among(found.changed))
             removed += [joined(folder, name) for name in singles.removed]
         return removed
 

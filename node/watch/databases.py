@@ -29,14 +29,16 @@ from node.watch import content, deltas
 from node.watch.access import Access
 from node.watch.deltas import Hashes
 from node.watch.parts import Parts
-from node.watch.scan import NO_STAMP, stamp_of
+from node.watch.scan import NO_STAMP
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from storage.blobstore.leases import OpenState, writer_of
+from storage.blobstore.mappings import tick_of
 from storage.mounts import network_file_system
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 from storage.snapshots.entries import Entry, Extent
 from storage.snapshots.listing import Listing
+from storage.snapshots.stamps import stamp_of
 
 if TYPE_CHECKING:
     from node.watch.database_copy import DatabaseCopy
@@ -163,6 +165,11 @@ class Databases:
         seconds = time.monotonic() - failure.since
         return Reason(failure.why.code, f"has had no new copy for {seconds:.0f} s: {failure.why}")
 
+    def compare_all_pages(self, path: str) -> None:
+        """Make the next `store` read a whole database, and not only the pages that it believes to have changed."""
+        if path in self._copies:
+            self._copies[path].source.gap = True
+
     def keep_only(self, paths: Collection[str]) -> None:
         """Free the private copies of all other databases, and forget their failures."""
         self._copies = {path: copy for path, copy in self._copies.items() if path in paths}
@@ -284,8 +291,8 @@ def _wait_until_commits_show(files: DatabaseFiles, last_write_ns: int) -> bool:
     """
     age_ns = time.time_ns() - last_write_ns
     time.sleep(min(TICK_NS, max(0, TICK_NS - age_ns)) / SECOND_NS)
-    has_whole_seconds = last_write_ns % SECOND_NS == 0
-    if has_whole_seconds and age_ns < 2 * SECOND_NS:  # the next write may get the same time
+    tick_ns = tick_of(last_write_ns)
+    if tick_ns > TICK_NS and age_ns < tick_ns:  # the next write may get the same time
         return False
     with suppress(FileNotFoundError, PermissionError), open(files.open("-shm"), "rb") as index:
         return not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from node.mirror.inotify import Notifications
-from node.watch.file_store import OwnLinks
 from node.watch.paths import parent_of
 from node.watch.rechecks import Rechecks
 
@@ -14,10 +13,9 @@ HINTS_MAX = 2_000  # beyond this, one full scan is cheaper
 class EventHints:
     """Collects the hints for one watch. The methods that read events block, so they run in a thread."""
 
-    def __init__(self, notifications: Notifications, rechecks: Rechecks, own_links: OwnLinks) -> None:
+    def __init__(self, notifications: Notifications, rechecks: Rechecks) -> None:
         self._notifications = notifications
         self._rechecks = rechecks
-        self._own_links = own_links
         self._is_flooded = False  # the last read may have left events in the queue
         self.hints = {"": True}  # the first scan is a full one
 
@@ -37,8 +35,6 @@ class EventHints:
         """
         self.read()
         self._rechecks.has_events = self.is_reliable  # without events, a safety check must compare more files
-        if not self.is_reliable:  # nothing would reveal a write that coincides with the removal of the agent's link
-            self._own_links.forget_all()
         hints = self.hints
         self.hints = {}
         return hints
@@ -66,14 +62,8 @@ class EventHints:
             self._rechecks.note_event("")
 
     def _note(self, path: str, is_folder: bool) -> None:
-        """Have a changed path's parent scanned, and a changed directory's whole tree. "" means that events were lost.
-
-        The path may have been written, so the agent's hard link to it no longer explains a new ctime.
-        """
-        self._own_links.forget(path)
+        """Have a changed path's parent scanned, and a changed directory's whole tree. "" means lost events."""
         self._rechecks.note_event(path)  # the write may have left the file's stamp unchanged
-        if not path:
-            self._own_links.forget_all()
         self.hints.setdefault(parent_of(path), False)
         if is_folder:
             self.hints[path] = True

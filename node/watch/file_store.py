@@ -24,12 +24,12 @@ from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
 from node.watch.private_directory import volume_of_run
-from node.watch.scan import NO_STAMP, stamp_of
+from node.watch.scan import NO_STAMP
 from node.watch.settings import Settings
 from protocol.steps import step_of
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.leases import OpenState, writer_of
-from storage.blobstore.mappings import hides_writes, protect_pages
+from storage.blobstore.mappings import hides_writes, protect_pages, tick_of
 from storage.blobstore.outside import OutsideFile
 from storage.blobstore.safe_paths import signature_of
 from storage.blobstore.volume_links import WatchedVolume
@@ -38,6 +38,7 @@ from storage.portable.no_follow import FILE_FLAGS
 from storage.snapshots.entries import HOLE, Entry
 from storage.snapshots.listing import Listing
 from storage.snapshots.packs import PACKED_BYTES_MAX
+from storage.snapshots.stamps import stamp_of
 
 SECOND_NS = 10**9
 RECENT_NS = 60 * SECOND_NS  # a file that is older has no writer that the kernel cannot report
@@ -58,33 +59,6 @@ class SourceFile(NamedTuple):
         return self.writer is OpenState.PRESENT
 
 
-class OwnLinks:
-    """Remembers the large files that the agent has stored as hard links.
-
-    Deleting such a link changes the file's ctime. Without this record, the file would then be read again.
-    """
-
-    def __init__(self) -> None:
-        self._statuses: dict[str, os.stat_result] = {}  # just after the link was made
-
-    def add(self, path: str, status: os.stat_result) -> None:
-        self._statuses[path] = status
-
-    def forget(self, path: str) -> None:
-        """Call this when a file may have been written, because its link then no longer explains a new ctime."""
-        self._statuses.pop(path, None)
-
-    def forget_all(self) -> None:
-        self._statuses.clear()
-
-    def was_unlinked(self, old: Entry, status: os.stat_result) -> bool:
-        """Whether the deletion of the agent's link explains a file's new ctime. A link explains only one change."""
-        linked = self._statuses.pop(old.path, None)
-        if linked is None or stamp_of(linked) != old.stamp:
-            return False
-        return status.st_ino == linked.st_ino and status.st_nlink < linked.st_nlink
-
-
 class FileStore:
     """Turns files into entries and parts. Methods raise OSError, FileChangingError, StoreError and StreamError."""
 
@@ -97,7 +71,6 @@ class FileStore:
         self.settings = Settings(0, 0, 0)
         self.lost: Collection[int] = ()  # parts that no new entry may use
         self.next_save = NextSave()
-        self.own_links = OwnLinks()
         self.pages = ContinuousFiles(listing, parts)
 
     def reusable_entry(self, path: str) -> Entry | None:
@@ -113,7 +86,6 @@ class FileStore:
         """Forget all large files once there are too many. That only costs a copy or a read of some of them."""
         if len(self._inodes) > INODES_MAX:
             self._inodes.clear()
-            self.own_links.forget_all()
 
     def store_beside(self, file: SourceFile, entry_path: str) -> Entry:
         """Store an unfinished file under another path, unless the copy that is listed there is still current."""
@@ -171,7 +143,6 @@ class FileStore:
             stamp = NO_STAMP
         elif was_linked:  # the agent's own link has changed the ctime
             stamp = stamp_of(after)
-            self.own_links.add(file.path, after)
         else:
             stamp = stamp_of(before)
         return Entry(entry_path, stamp, "f", stat.S_IMODE(before.st_mode), before.st_mtime_ns, text, extents)
@@ -292,8 +263,8 @@ def _make_writes_visible(file: SourceFile, age_ns: int) -> None:
 
 def _may_hide_next_write(status: os.stat_result, age_ns: int) -> bool:
     """Whether a file's times are whole seconds and so recent that another write could leave them unchanged."""
-    has_whole_seconds = status.st_mtime_ns % SECOND_NS == 0 and status.st_ctime_ns % SECOND_NS == 0
-    return has_whole_seconds and age_ns < 2 * SECOND_NS
+    tick_ns = tick_of(status.st_ctime_ns)
+    return tick_ns > TICK_NS and age_ns < tick_ns
 
 
 def _has_holes(entry: Entry) -> bool:

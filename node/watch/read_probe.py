@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from node.ingest.checkpoints.names import is_log
 from node.ipc import runs
-from node.watch.reads import Reads
+from node.watch.reads import HIDING_SECONDS, Reads
 from node.watch.update import Update
 from protocol.steps import is_setting
 from protocol.streams import resuming
@@ -72,6 +74,22 @@ class ReadProbe:
         with self._lock:
             reads = self._reads
             return update() if reads is None else reads.during(listing, update)
+
+    @contextmanager
+    def reading(self, path: str) -> Iterator[None]:
+        """Discard the reads of a file that the agent opens outside an update."""
+        reads = self._reads
+        if reads is None or not reads.observes(path):
+            yield
+            return
+        with self._lock:
+            reads.poll()
+            began = time.monotonic()
+            try:
+                yield
+            finally:
+                reads.poll({path})
+                reads.is_doubtful |= time.monotonic() - began > HIDING_SECONDS
 
     def judge(self, saves: Sequence[str] = ()) -> Verdict:
         """Return the verdict, given the command's new saves. The agent or `spore run` may notice a save first.

@@ -82,6 +82,9 @@ class Reads:
     def was_written(self) -> bool:
         return bool(self._written)
 
+    def observes(self, path: str) -> bool:
+        return bool(self._folders) and path in self._files
+
     def during(self, listing: Listing, update: Callable[[], Update]) -> Update:
         """Run an update of the listing, and discard the reads of the files that it may have opened.
 

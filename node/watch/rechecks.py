@@ -16,7 +16,7 @@ from itertools import islice
 from node.watch import content
 from node.watch.access import Access
 from node.watch.paths import parent_of
-from node.watch.scan import OUTDATED, stamp_of
+from node.watch.scan import OUTDATED
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import IN_MEMORY, OVERLAY, hides_writes
 from storage.errors import FileChangingError
@@ -24,6 +24,7 @@ from storage.files import file_system_of
 from storage.portable.no_follow import FILE_FLAGS
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing, joined
+from storage.snapshots.stamps import stamp_of
 
 EVENTS_MAX = 100_000  # paths between two updates; beyond this, all files are suspect
 OVERLAY_SAMPLES = 2  # files per directory that are asked for their layer's file system

@@ -19,11 +19,10 @@ from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import SIDECARS, SQLITE_LOGS
 from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing, joined
+from storage.snapshots.stamps import REAL_STAMP_BIT, STAMP_MASK, stamp_of
 
-STAMP_MASK = (1 << 53) - 1  # every JSON parser keeps such an integer exact
 NO_STAMP = 0  # matches no file: the entry may differ from its file, as the copy of an open file does
 OUTDATED = 1  # matches no file either: the entry was a finished version, but the file must be read again
-REAL_STAMP_BIT = 2  # set in the stamp of every file, so that it equals neither of those
 MOUNT_POINT = 1  # the stamp of a directory that is on another device than its parent; others have NO_STAMP
 SAFE_PATH_CHARACTERS = 60  # even at four bytes each, such a path is within the limit on one name
 SECRETS_MAX = 100  # named to the user; the others are excluded all the same
@@ -32,14 +31,6 @@ UNMOUNTED = Reason(
 )
 
 Hints = Mapping[str, bool]  # directories to scan, and whether with all their subdirectories
-
-
-def stamp_of(status: os.stat_result) -> int:
-    """Hash the stat fields that change with a file's content or mode. The device number changes across reboots.
-
-    The ctime reveals a write that restored the mtime.
-    """
-    return hash((status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)) & STAMP_MASK | REAL_STAMP_BIT
 
 
 @dataclass(slots=True)

@@ -20,14 +20,16 @@ from node.watch import headroom, leftovers, successors
 from node.watch.naming import Naming, live_run_error
 from node.watch.registry import Registration, Registry
 from node.watch.shares.registry import Shares
+from node.watch.sources import StoredDirectory
 from node.watch.terms import AttemptTerms
+from node.watch.threads import in_thread
 from protocol.composites import Position, position_of
 from protocol.errors import Code, Reason, code_of
 from protocol.names import called, check_path
 from protocol.shares.records import Job
 from protocol.streams import order, pruning
 from protocol.streams.summary import Summary, short_name, snapshot_id
-from protocol.values import Digest, Record
+from protocol.values import Record
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -232,6 +234,7 @@ class Watches:
         Another name or job is refused, because the running watch keeps writing under its own.
         """
         registration = watch.registration
+        watch.verification = None  # another command is about to start
         if short_name(name) not in ("", registration.name):
             message = f"{registration.path} is already watched as {registration.name}; `spore unwatch` it first"
             raise ApiError(message, code=Code.CONFLICT)
@@ -391,34 +394,22 @@ class Watches:
         """Return the Unix time at which a write to a watched directory was last seen."""
         return max((watch.written_at for watch in self.active.values()), default=0.0)
 
-    def digests(self) -> list[Digest]:
-        """Return the contents of the newest snapshots and shares, whose copies a safety check must confirm.
-
-        The check would not find them in this node's store, which has deleted its own copy of the durable ones.
-        """
-        digests: list[Digest] = []
-        for watch in self.active.values():
-            if watch.writer.head is not None:
-                records = self._context.core.streams.whole(watch.writer.head) or ()
-                digests += [record.digest for record in records]
-        return digests + self.shares.digests()
-
-    async def digests_of_ended_runs(self) -> list[Digest]:
-        """Return the contents of the runs that ended here, if their directories exist and may have the last copy."""
+    async def stored(self, with_ended_runs: bool) -> list[StoredDirectory]:
+        """Return the newest snapshots and shares. An ended run counts if its directory may have the last copy."""
         view = self._context.core.streams
-        by_path: dict[str, list[Record]] = {}
-        for ended in self._registry.registrations:
-            current = order.snapshots_of(view, ended.name)[:1] if ended.is_attempt and not ended.active else []
-            if current and Summary.of(current[0]).watch == ended.id:
-                by_path.setdefault(ended.path, []).extend(view.whole(current[0]) or current)
-        if not by_path:
-            return []
-        from node.watch.threads import in_thread
-
-        paths = list(by_path)
+        stored = self.shares.stored(self.shares.newest())
+        for name, watch in self.active.items():
+            if watch.writer.head is not None:
+                stored.append(StoredDirectory(watch.registration.path, view.whole(watch.writer.head) or (), name))
+        ended = []
+        for each in self._registry.registrations if with_ended_runs else ():
+            current = order.snapshots_of(view, each.name)[:1] if each.is_attempt and not each.active else []
+            if current and (Summary.of(current[0]).watch == each.id or snapshot_id(current[0]) == each.parent):
+                ended.append(StoredDirectory(each.path, view.whole(current[0]) or current))
+        existing = in_thread(lambda: [each for each in ended if _may_have_files(each.path)])
         with suppress(TimeoutError):  # a directory on a hung mount may still exist
-            paths = await asyncio.wait_for(in_thread(lambda: list(filter(_may_have_files, by_path))), STAT_SECONDS)
-        return [record.digest for path in paths for record in by_path[path]]
+            return stored + await asyncio.wait_for(existing, STAT_SECONDS)
+        return stored + ended
 
     async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
         """Commit what was written so far, by loop time `until`, and return what is in no snapshot.
@@ -431,16 +422,16 @@ class Watches:
         watches = list(self.active.values())
         pending = await asyncio.gather(*(watch.snapshot_now(until, patience) for watch in watches))
         lacking_saves = await self.shares.wait(until) if unfinished else {}
-        groups = self._groups(list(zip(watches, pending, strict=True)))
+        groups = self.groups(list(zip(watches, pending, strict=True)))
         for name, why in lacking_saves.items():
             groups.append(Group("", "waiting", why, name, 1, since=time.time()))
         return groups
 
     def unprotected(self) -> list[Group]:
         """Return what was in no snapshot at the last scan."""
-        return self._groups([(watch, watch.pending) for watch in self.active.values()])
+        return self.groups([(watch, watch.pending) for watch in self.active.values()])
 
-    def _groups(self, pending_by_watch: list[tuple[Watch, dict[str, Reason]]]) -> list[Group]:
+    def groups(self, pending_by_watch: list[tuple[Watch, dict[str, Reason]]]) -> list[Group]:
         """Describe the pending paths for a safety check, one group each. Any such group makes the node unsafe.
 
         A damaged registry counts too, because directories may then be unwatched. The paths beyond GROUPS_MAX become

@@ -33,7 +33,7 @@ async def load_listing(context: AgentContext, registration: Registration, head: 
     records = context.core.streams.whole(head) if head else None
     if records is not None:
         try:
-            listing = await in_thread(partial(_read_listing, context, records))
+            listing = await in_thread(partial(read_listing, context, records))
         except (SporeError, TimeoutError, *DISK_ERRORS) as error:
             why = f"is read completely, because its last snapshot is unavailable: {error}"
             context.report(Report("warning", "watch_stalled", f"{registration.path} {why}"))
@@ -51,7 +51,7 @@ def _represents_directory(context: AgentContext, registration: Registration, hea
     return registration.is_attempt and snapshots_of(context.core.streams, registration.name)[:1] == [head]
 
 
-def _read_listing(context: AgentContext, records: Sequence[Record]) -> Listing:
+def read_listing(context: AgentContext, records: Sequence[Record]) -> Listing:
     """Build a listing from the records of a snapshot, the last of which is its index. Runs in a thread."""
     by_digest = {record.digest: record for record in records}
     index = parse_index(_read_verified(context, by_digest, records[-1].digest))

@@ -19,6 +19,7 @@ class Update:
     scan_seconds: float = 0.0
     checkpoints: set[str] = field(default_factory=set)  # the checkpoint directories that had changes
     opened: set[str] = field(default_factory=set)  # files that were opened although they had no changes
+    withheld: set[str] = field(default_factory=set)  # shares, and the files of a database whose lock is pending
 
     def defer(self, path: str, why: Reason, seconds: float) -> None:
         """Report that the listing lacks a path's current state, and ask for another update within `seconds`."""

@@ -14,6 +14,7 @@ from node.watch.progress import Progress
 from node.watch.pruner import Pruner
 from node.watch.read_probe import ReadProbe
 from node.watch.registry import Registration
+from node.watch.scan import NO_STAMP, OUTDATED
 from node.watch.settings import Settings
 from node.watch.snapshotter import Snapshotter
 from node.watch.threads import in_thread
@@ -74,6 +75,14 @@ class Updater:
         numbers = {number for number, part in listing.index.parts.items() if part.digest in lost}
         self.snapshotter.lost.numbers |= numbers
         listing.changed |= bool(lost)
+
+    def read_again(self, paths: Collection[str]) -> None:
+        """Make the next full scan read these files, whatever their stamps and the known changes of their pages."""
+        listing = self.snapshotter.listing
+        for entry in filter(None, map(listing.get, paths)):
+            self.snapshotter.capture.databases.compare_all_pages(entry.path)
+            if entry.type != "d" and entry.stamp != NO_STAMP:
+                listing.put(entry._replace(stamp=OUTDATED))
 
     def needs_snapshot(self, update: Update) -> bool:
         """Whether to commit: the listing has changed, there is no snapshot yet, or a partial one is now complete."""

@@ -106,6 +106,15 @@ class Watch:
         self._expects_command = False
         self._next_save = NextSave()
 
+        # For `node.agent.safety.repair`, which compares the directory with its snapshot.
+        self.reading = self._probe.reading
+        self.hashed: dict[str, tuple[int, str]] = {}  # only the verifier uses it
+        self.verification: asyncio.Task[dict[str, Reason]] | None = None  # after a command's end, until it is reported
+        self.has_lost_listing = False
+        self._own_folders: set[str] = set()
+        self._withheld: set[str] = set()  # see `Update`
+        self._to_read_again: set[str] = set()
+
     def next_save_bytes(self) -> int:
         """Return the space that the trainer's next save will take, or 0 if that is unknown."""
         return self._next_save.expected_bytes(time.monotonic())
@@ -145,6 +154,15 @@ class Watch:
                         break
                     await asyncio.sleep(min(0.2, max(0.01, self._schedule.retry_at - now)))
         return {"": FAILED} if self.trouble is FAILED else lacking
+
+    def left_out(self) -> set[str]:
+        """Return the files and trees that the snapshot lacks on purpose, and not only until their turn comes."""
+        unready = (path for path, why in self.pending.items() if why.code is not Code.QUEUED and why is not STOPPED)
+        return {*unready, *self._withheld, *self._own_folders}
+
+    def read_again(self, paths: Collection[str]) -> None:
+        """Have the next requested snapshot read these files, although they may seem unchanged."""
+        self._to_read_again.update(paths)
 
     async def checkpoints(self, seconds: float) -> dict[str, Saved]:
         """Scan for up to `seconds`, and return the listed checkpoints with their depths."""
@@ -233,6 +251,7 @@ class Watch:
         access = Access(registration.path, registration.user)
         listing = await load_listing(context, registration, head)
         own_folders = await in_thread(self._agent_folders)
+        self._own_folders = own_folders
         parts = Parts(context.blobstore, listing, self._add_part)
         snapshotter = Snapshotter(access, listing, parts, own_folders, notifications.watch, registration.restored_ns)
         snapshotter.root.identity = tuple(registration.identity)
@@ -243,7 +262,7 @@ class Watch:
             from node.watch.shares.watched import WatchedShares
 
             snapshotter.store_share = WatchedShares(context, self._shares, registration, access).store_if_share
-        events = EventHints(notifications, snapshotter.rechecks, snapshotter.capture.files.own_links)
+        events = EventHints(notifications, snapshotter.rechecks)
         snapshotter.rechecks.read_events = events.read_all
         progress = Progress(listing, self._highest_numbers, registration, self._probe)
         self._checkpoints = progress.checkpoints
@@ -330,6 +349,7 @@ class Watch:
         except BaseException:
             self._inbox.requests += requests  # `run` answers them
             raise
+        self._withheld = update.withheld if is_full else self._withheld | update.withheld
         self._publish(update)
         self._reschedule(updater, update, is_full, routing)
         for request in requests:
@@ -361,6 +381,11 @@ class Watch:
         """
         if is_full:
             updater.find_lost_parts()
+            updater.read_again(self._to_read_again)
+            self._to_read_again = set()
+        if self.has_lost_listing:
+            self.has_lost_listing = False
+            updater.snapshotter.listing.rewrite()
         is_needed_now = settings.urgent or bool(updater.snapshotter.lost.numbers)
         only_for_checkpoints = not is_needed_now and self._schedule.is_rate_limited(began)
         scans_everything = is_full or bool(self.trouble)  # an update with trouble may have dropped its hints

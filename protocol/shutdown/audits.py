@@ -6,6 +6,7 @@ without destroying any, and the later ones would all get a no. `spore safe --wit
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from protocol.effects import Answer, CheckHeld, SetTimer
@@ -22,6 +23,15 @@ from protocol.values import NodeId, Record
 AUDIT = "audit"  # the token of the timer
 REVIEW_MS = 50  # between reviews of what is not confirmed yet
 AUDITS_MAX = 32  # at a time; each holds a few hundred bytes per artifact on this node
+
+
+def audit_of_run(records: Iterable[Record], deadline_ms: int = 0) -> Audit:
+    """Return the audit that a run's last snapshot must pass before the run is called safe.
+
+    One copy must be confirmed. The caller has counted the recorded ones, and repair replaces any other.
+    """
+    digests = tuple(record.digest for record in records)
+    return Audit(0, deadline_ms, copies=1, represented=digests, brief=True, only_represented=True)
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TypeVar, cast
 
 from protocol.effects import Answer
-from protocol.events import Await, Declare, Inherit, Put
+from protocol.events import Audit, Await, Declare, Inherit, Put
 from protocol.streams.procedures import Procedure
 from protocol.values import Record
 from simulations.checks.oracle import Request
@@ -19,7 +19,7 @@ from simulations.fakes.node import SimNode
 WAIT_MS = 20_000  # the longest that a program waits for copies
 
 T = TypeVar("T")
-Event = Put | Inherit | Declare | Await
+Event = Put | Inherit | Declare | Await | Audit
 Program = Generator[Sequence[Event] | int, list[Answer], None]
 Step = Generator[Sequence[Event] | int, list[Answer], T]  # a part of a program, with a result
 
@@ -46,7 +46,9 @@ def run_program(node: SimNode, program: Program, answers: list[Answer] | None = 
     for event in step:
         if node.up:
             what, deadline_ms = type(event).__name__.lower(), node.env.schedule.now_ms + 2 * WAIT_MS
-            request = Request(node.name, what, event.name, None, 0, deadline_ms, answered)
+            request = Request(
+                node.name, what, "" if isinstance(event, Audit) else event.name, None, 0, deadline_ms, answered
+            )
             node.handle(replace(event, request=node.env.oracle.ask(request)))
 
 

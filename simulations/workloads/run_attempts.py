@@ -7,6 +7,7 @@ from enum import Enum, auto
 from random import Random
 from typing import Protocol
 
+from protocol.shutdown.audits import audit_of_run
 from protocol.streams import order, regressions
 from protocol.streams.summary import Summary, short_name
 from protocol.values import Record
@@ -203,6 +204,11 @@ class Attempt:
             yield POLL_MS
             yield from watch.update()
 
+    def _confirm(self, head: Record) -> Step[bool]:
+        """Have the holders confirm every part of a snapshot."""
+        (answer,) = yield [audit_of_run(self.view.whole(head) or (), self.node.clock_ms() + WAIT_MS)]
+        return answer.durable and self.view.is_durable(head)
+
     def _flush(self, watch: RunWatch) -> Step[Record | None]:
         for _ in range(WAIT_MS // POLL_MS):
             head = self.space.head
@@ -211,7 +217,7 @@ class Attempt:
             if head is not None and watch.is_durable():
                 if head.origin == self.node.name:
                     self.rules.counted_as_durable(head)
-                if (yield from self.tenure.conclude()):
+                if (yield from self._confirm(head)) and (yield from self.tenure.conclude()):
                     return head
             yield from self._wait(watch, POLL_MS)
         return None

@@ -32,6 +32,7 @@ from storage.blobstore.held_space import HeldSpace
 from storage.blobstore.ingest import Accepted, Spool
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.outside import OutsideFile, OutsideSpool
+from storage.blobstore.own_links import removing_link
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
@@ -50,7 +51,7 @@ from storage.blobstore.trash import Dropped, Trash
 from storage.blobstore.trees import Trees, hash_blob
 from storage.blobstore.unpacking import Unpacking
 from storage.errors import StorageFailedError, StoreError, storage_errors
-from storage.files import FileLayer
+from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
 PROVE_SECONDS = 2.0  # a peer's request starts to hash copied files for this long; the scrubber hashes the others
@@ -351,7 +352,8 @@ class BlobStore:
                 self.trees.discard(self.store.root / path)
                 return
             self.volume_links.release(path)
-            remove_if_there(self._files, self.store.root / path)
+            with removing_link(self.store.root / path):
+                remove_if_there(self._files, self.store.root / path)
             self._private.sync()
 
     def _end(self, place: Place, why: str) -> None:
@@ -489,6 +491,15 @@ class BlobStore:
     def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Ingest a file at a path from `temp_file`. The temp file is removed in every case."""
         return self._remember_leaves(self._spool.accept_temp_file(temp_file, mode))
+
+    def keep_copy(self, temp_file: Path, digest: Digest) -> Place:
+        """Make a temp file the private copy of recorded content. Raises OSError, or StoreError for other content."""
+        with opened(self._files, temp_file, FILE_FLAGS) as fd:
+            if hash_file(self._files, fd).digest != digest:
+                raise StoreError(f"{temp_file} does not have the recorded content")
+            place = self._private.keep(temp_file, fd, digest).place
+        self.unpin(place)
+        return place
 
     # Deleting
 

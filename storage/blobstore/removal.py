@@ -6,7 +6,7 @@ The content of a deleted, expired or superseded version is moved to the trash in
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from protocol.names import is_folder_path, is_held
 from protocol.values import Digest, Place
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.locations import BlobStoreLookups, Places
+from storage.blobstore.own_links import removing_link
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import (
@@ -155,5 +156,6 @@ class Removal:
             self._places.note_removal(place.path)
             self._private.volume_links.release(place.path)
             if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
-                self._files.unlink(folder.path / parts[-1])
+                with removing_link(folder.path / parts[-1]) if is_held(place.path) else nullcontext():
+                    self._files.unlink(folder.path / parts[-1])
             return True

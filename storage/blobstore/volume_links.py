@@ -24,6 +24,7 @@ from pathlib import Path
 
 from protocol.names import HELD_FOLDER, is_folder_path, is_held
 from storage.blobstore.file_io import TEMP_FILE_FLAGS
+from storage.blobstore.own_links import removing_link
 from storage.blobstore.safe_paths import StatSignature, signature_of
 from storage.blobstore.store import Store
 from storage.errors import FileGoneError, storage_errors
@@ -127,7 +128,7 @@ class VolumeLinks:
         """Delete files, and then their directories if these are empty."""
         with suppress(OSError), _opened(folder) as fd:
             for name in filter(_FILE.fullmatch, names):
-                with suppress(FileNotFoundError):
+                with suppress(FileNotFoundError), removing_link(folder / name):
                     os.unlink(name, dir_fd=fd)
         with self._lock, suppress(OSError):
             if not any(path.parent == folder for path in self._new):

@@ -114,6 +114,14 @@ ALLOWED_IMPORTS: dict[str, str] = {
         protocol.streams.summary node.backup.ssh_index node.backup.streams.layout
         storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
     """,
+    "node/agent/verifier": """
+        protocol.clock protocol.effects protocol.errors protocol.events protocol.names protocol.values protocol.verdict
+        storage.archive storage.errors storage.files storage.portable storage.snapshots
+        storage.blobstore.file_io storage.blobstore.leases storage.blobstore.mappings storage.blobstore.own_links
+        storage.blobstore.safe_paths
+        node.agent.agent node.runtime.context node.backup.buckets node.backup.uploads
+        node.watch.content node.watch.exclusions node.ingest.sqlite.snapshot
+    """,
 }
 
 

@@ -26,9 +26,9 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "calls a node safe without asking for the parts of its watched directories",
-        "node/agent/safety/files.py",
-        "        self.represented += watches.digests()\n",
-        "",
+        "node/agent/safety/inspection.py",
+        "(*self.files.represented, *parts)",
+        "tuple(self.files.represented)",
         "tests/e2e/test_watching.py -k moves_to_another_machine",
     ),
     Mutant(
@@ -74,8 +74,8 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "misses a write that keeps a file's size and time",
-        "node/watch/file_store.py",
-        "status.st_nlink < linked.st_nlink",
+        "node/watch/capture.py",
+        "stamp_of(status, ctime_while_linked(status)) == old.stamp",
         "True",
         "tests/node/watch/test_real_directories.py -k keeps_its_size",
     ),

@@ -81,3 +81,7 @@ def test_a_run_is_safe_with_a_durable_snapshot_that_lacks_only_what_a_failed_com
     assert decide(evidence_of_run(torn, few, torn=())).why == "step-9: it is cut off"
     assert decide(evidence_of_run(torn, few, torn=torn)).why.code is Code.UNDER_REPLICATED
     assert not decide(evidence_of_run({"log": Reason(Code.QUEUED, "it is being read")}, NO_REASON, ["log"])).safe
+
+
+def test_files_that_the_verifier_has_not_checked_are_not_safe():
+    assert not decide(replace(PROVEN, files=FileReport(True, awaits_verifier=True), ignore=["*"])).safe

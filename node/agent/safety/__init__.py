@@ -1,6 +1,6 @@
 """Gathers the facts from which `protocol.verdict.decide` concludes whether this machine can be destroyed safely.
 
-`inspection` runs one complete check of this node. It uses `files` to match the files on disk to recorded versions, and
-`backups` for the buckets. `group` asks the other nodes of `spore safe --with`. `holding` confirms this node's copies to
-other nodes. `snapshots` checks only the last snapshot of a run.
+`inspection` runs one complete check of this node: `files` records what was written, and `node.agent.verifier` checks
+the result. `repair` stores again what the verifier misses, and `resending` rebuilds lost parts from their directory.
+`group` asks the other nodes of `spore safe --with`.
 """

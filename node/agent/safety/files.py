@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sqlite3
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
+from node.agent.safety.repair import DIFFERS, verify_watch
+from node.agent.verifier import root
 from node.ingest.barrier import ingest_barrier
 from node.ingest.unprotected import IN_PROGRESS, Group
+from node.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
@@ -26,11 +31,18 @@ NOT_COMMITTED = Reason(
     Code.IO_ERROR, "this file's record could not be written to disk; free space or repair the disk, then retry"
 )
 UNRECORDED = Reason(Code.NOT_FOUND, "has no recorded version; `spore put` it, or delete it")
+UNKNOWN_CONTENT = Reason(
+    Code.NOT_FOUND,
+    "is content that the manifest does not know, and may be the last copy; stop the agent and run "
+    "`spore verify --rebuild` to import it, or delete it",
+)
+UNKNOWN_MAX = 20  # are named; they all have the same remedy
+RECHECK_SECONDS = 1.0
 FAULTS = ("refused", "unreadable")  # the categories of files that spore should protect and cannot
 
 
 class FileCheck:
-    """Finds local files that are not recorded as artifacts. Call `ingest`, then `survey`, then read the attributes."""
+    """Finds local files that are not recorded as artifacts. Call `ingest`, and then `verify` and `survey`."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
@@ -40,6 +52,7 @@ class FileCheck:
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # the recorded contents of local files; may be stored only remotely
         self.complete = False  # the survey has covered every directory
+        self.awaits_verifier = True
         self.directories: list[str] = []  # the directories that the check covers
         self._failed: dict[str, Reason] = {}  # files whose ingestion failed during this check
         self._watched: list[Group] = []  # what cannot be read in watched directories
@@ -59,7 +72,42 @@ class FileCheck:
         _, lacking = await asyncio.gather(self._ingest_root(until, unfinished), watches.snapshot_all(until, unfinished))
         self.pending |= {group.example: group.why for group in lacking if group.reason in IN_PROGRESS}
         self._watched = [group for group in lacking if group.reason not in IN_PROGRESS]
-        self.represented += watches.digests()
+
+    async def verify(self, until: float, everywhere: bool) -> None:
+        """Have the verifier check what `ingest` has recorded. Whatever cannot be repaired by `until` is pending."""
+        agent = self._agent
+        self.awaits_verifier = True
+        watches = list(agent.watches.active.values())
+        lacking = await asyncio.gather(*(verify_watch(agent, watch, until) for watch in watches))
+        reported = {*self.pending, *(group.example for group in self._watched)}
+        groups = agent.watches.groups(list(zip(watches, lacking, strict=True)))
+        self.pending |= {group.example: group.why for group in groups if group.example not in reported}
+        with suppress(OSError, sqlite3.Error):  # also the timeout
+            async with asyncio.timeout_at(until):
+                await self._verify_root(until)
+                if everywhere:
+                    await self._find_unknown_content()
+            self.awaits_verifier = False
+
+    async def _verify_root(self, until: float) -> None:
+        """Ingest the files that were rewritten without a change of their times."""
+        agent = self._agent
+        find = partial(root.rewritten_files, agent, agent.compared_places)
+        if rewritten := await in_thread(find):
+            for path in rewritten:
+                agent.ingestor.overwrites.note_write(path)
+            await asyncio.sleep(RECHECK_SECONDS)  # a file can get a new time only in another second
+            earlier = self.pending
+            await self._ingest_root(until, unfinished=False)
+            self.pending |= earlier | dict.fromkeys(await in_thread(find), DIFFERS)
+
+    async def _find_unknown_content(self) -> None:
+        """Report the content that the manifest lacks twice in a row, and that spore is thus not about to record."""
+        find = partial(root.unknown_content, self._agent)
+        if unknown := await in_thread(find):
+            await asyncio.sleep(RECHECK_SECONDS / 2)
+            unknown &= await in_thread(find)
+            self.pending |= dict.fromkeys(sorted(unknown)[:UNKNOWN_MAX], UNKNOWN_CONTENT)
 
     async def _ingest_root(self, until: float, unfinished: bool) -> None:
         """Record the new files in the storage root, and note which are still pending and which contents represent them.

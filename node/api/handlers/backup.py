@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
-from node.agent.safety.backups import verify
+from node.agent.verifier.backups import verify
 from node.api import responses as r
 from node.backup.buckets import UploadResult
 from node.ipc.errors import EXIT_USAGE, ApiError

@@ -115,7 +115,8 @@ class SafetyHandler:
         until_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
         answer = await agent.ask(lambda number: e.Drain(number, copies, until_ms, undo))
         if answer.durable:
-            await inspection.ask_fleet(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
+            await inspection.verify(until, everywhere=False)
+            await inspection.audit(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
             await within(
                 agent, until + 2 * OVERTIME_SECONDS, lambda: inspection.files.survey(OVERTIME_SECONDS, everywhere=False)
             )

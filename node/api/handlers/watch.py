@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
-from node.agent.safety.snapshots import confirm_snapshot
+from node.agent.safety.repair import confirm_snapshot, verify_ended
 from node.api.downloads import Blocks, Downloads
 from node.api.remains import remains_of
 from node.api.stream_rows import StreamRows
@@ -131,9 +131,15 @@ class WatchHandler:
         behind = await watch.snapshot_now(
             now + seconds, {Code.QUEUED: now + seconds, Code.FILE_CHANGING: settled}, ended, succeeded
         )
-        if ended and succeeded and watch.registration.job is None:
+        has_succeeded_alone = ended and succeeded and watch.registration.job is None
+        if has_succeeded_alone:
             await agent.late_finishes.note(watch.registration, None if behind else watch.writer.head)
         index, why = await self._wait(watch, now + seconds)
+        if ended and not why:
+            behind = await verify_ended(agent, watch, now + seconds - agent.loop.time(), succeeded) | behind
+            if has_succeeded_alone and watch.writer.head != index:  # a repair has taken another snapshot
+                await agent.late_finishes.note(watch.registration, None if behind else watch.writer.head)
+            index, why = await self._wait(watch, now + seconds)
         stalled = {
             path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
         }
@@ -143,7 +149,7 @@ class WatchHandler:
             prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
             lacking = await shares.wait(now + seconds, prefix, own=True)
             why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
-            of_shares = shares.digests_of_whole(prefix)
+            of_shares = shares.stored(save for save in shares.newest(prefix) if save.is_whole)
             ours = (save for save in shares.newest(prefix) if save.terms.job == watch.registration.job["id"])
             behind = {save.name.removeprefix(prefix): incompleteness(save) for save in ours if save.lacks} | behind
         if ended and index is not None and not why:

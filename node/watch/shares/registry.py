@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,6 +20,8 @@ from node.watch.paths import parent_of
 from node.watch.pruner import BLOCKED
 from node.watch.registry import Registration
 from node.watch.shares.starts import JobStart
+from node.watch.sources import StoredDirectory
+from protocol.composites import is_index
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called
@@ -26,7 +29,7 @@ from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.save_order import run_of
 from protocol.streams.summary import short_name
-from protocol.values import Digest, Record
+from protocol.values import Record
 
 FILE_NAME = "shares.json"
 DIRECTORIES_MAX = 10_000  # about 3 MB; a forgotten directory is reported as an incomplete checkpoint again
@@ -177,20 +180,15 @@ class Shares:
                 saves.append(save)
         return saves
 
-    def digests(self) -> list[Digest]:
-        """Return the contents of this node's last shares, whose copies a safety check must confirm.
-
-        The check would not find them in this node's store, which has deleted its own copy of the durable ones.
-        """
-        digests: list[Digest] = []
-        for save in self.newest():
-            digests += [record.digest for record in save.records if record.origin == self._context.node]
-        return digests
-
-    def digests_of_whole(self, prefix: str) -> list[Digest]:
-        """Like `digests`, but only for one run, and without the saves that lack a host's share."""
-        records = (record for save in self.newest(prefix) if save.is_whole for record in save.records)
-        return [record.digest for record in records if record.origin == self._context.node]
+    def stored(self, saves: Iterable[Save]) -> list[StoredDirectory]:
+        """Return this node's shares of some saves, with the directories that they were read from."""
+        paths = {(shared.name, shared.epoch): path for path, shared in self.directories.items()}
+        stored = []
+        for save in saves:
+            own = [record for record in save.records if record.origin == self._context.node]
+            own.sort(key=lambda record: is_index(record.name))
+            stored.append(StoredDirectory(paths.get(save.key, ""), own))
+        return stored
 
     def behind(self, prefix: str = "", own: bool = False) -> dict[str, Reason]:
         """Return, by name, why the last saves still lack copies that are worth waiting for.

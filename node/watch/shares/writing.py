@@ -26,7 +26,6 @@ from node.watch.content import BLOCK_BYTES, blocks
 from node.watch.parts import MODE, Parts
 from node.watch.paths import name_of, with_parents
 from node.watch.private_directory import volume_of_hook, volume_of_run
-from node.watch.scan import stamp_of
 from protocol.errors import Code, Reason, SporeError
 from protocol.maintenance.headroom import needed_bytes
 from protocol.shares.records import Job, Share
@@ -44,6 +43,7 @@ from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.tar_format import ENTRIES_MAX, problem_of
 from storage.snapshots.entries import Entry, Extent, path_problem
 from storage.snapshots.listing import Listing
+from storage.snapshots.stamps import stamp_of
 
 UNPACKED_MAX = 256  # files that are parts of their own, so that equal ones are stored once; each is a row on every node
 FIRST_HOST_SECONDS = 3.0  # how long a file that all hosts may have waits for the first host's record of it

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from node.backup.buckets import Buckets, UploadResult
 from protocol.errors import Code, Reason, code_in
+from protocol.names import is_composite
 from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
 
@@ -64,11 +65,13 @@ def _sample_of_uploaded(uploads: Uploads, records: Sequence[Record]) -> list[Rec
     """Choose the versions to recheck among those that a bucket is believed to have. Each costs a request.
 
     The sample has the most recent ones that are still the newest of their name, and at least one if there is any.
+    It has all parts of snapshots, because each of those is needed.
     """
     uploaded = [record for record in records if uploads.has(record)]
     recent = nlargest(RECHECKED_MAX, uploaded, key=lambda record: record.order)
     current = [record for record in recent if uploads.is_newest(record)]
-    return current or recent[:1]
+    parts = [record for record in uploaded if is_composite(record.name)]
+    return list(dict.fromkeys([*current, *parts])) or recent[:1]
 
 
 def _unconfirmed(

@@ -1,0 +1,101 @@
+"""Compares the root with the manifest. The functions block, so they run in a thread."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from node.ingest.sqlite.snapshot import close_between_copies
+from protocol.clock import stamp_ms
+from protocol.names import OWN_FOLDER, PEERS_FOLDER, PRIVATE_FOLDERS, PRIVATE_NAME
+from protocol.values import NO_DIGEST, Place
+from storage.blobstore.file_io import hash_file
+from storage.blobstore.mappings import COARSE_TICK_NS, tick_of
+from storage.blobstore.safe_paths import same_file, signature_of
+from storage.files import FileLayer
+from storage.portable.no_follow import FILE_FLAGS
+from storage.portable.sqlite_files import SIDECARS
+from storage.portable.walk import ignore_error, walk
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+SLOW_BYTES_PER_MS = 100_000  # of a read from a network file system
+COMPARED_MAX = 200_000  # about 80 MB; further files are read by every check
+RECORD_MS = 500  # from the end of a read until its record has a timestamp
+
+
+def unknown_content(context: AgentContext) -> set[str]:
+    """Return the stored content that has no location in the manifest, so that no audit covers it. Raises OSError.
+
+    A file that spore is creating or deleting appears here for a moment. Other members of a shared root answer for their
+    own private copies, and have published files in `peers/` that this node need not know.
+    """
+    store = context.store
+    own_suffixes = (f".{store.node}",) if store.shared else (None, f".{store.node}")
+    unknown = set()
+    for folder in PRIVATE_FOLDERS:
+        with suppress(FileNotFoundError):
+            for parsed in filter(None, map(PRIVATE_NAME.fullmatch, os.listdir(store.root / folder))):
+                digest, link_holder, suffix = parsed.groups()  # the WAL lists the links to users' files
+                is_ours = suffix in own_suffixes and not link_holder
+                if is_ours and not context.blobstore.trees.places.of(bytes.fromhex(digest)):
+                    unknown.add(f"{folder}/{parsed[0]}")
+    if not store.shared:
+        for path, status in _files(context, f"{PEERS_FOLDER}/"):
+            is_known = context.blobstore.place_at(path) or context.ingestor.live.has_assembled(path, status)
+            if not (is_known or path.endswith(SIDECARS)):
+                unknown.add(path)
+    return unknown
+
+
+def rewritten_files(context: AgentContext, compared: set[Place]) -> list[str]:
+    """Return the users' files that have their recorded size and mtime, but other content. Raises OSError.
+
+    A scan cannot find those where times are whole seconds: a file may be rewritten in the second in which it was read.
+    The read ended before the record was written, and is assumed to have been slow. `compared` collects the files
+    that were read after that second, which later calls skip.
+    """
+    if tick_of(context.store.own.stat().st_ctime_ns) != COARSE_TICK_NS:
+        return []
+    rewritten = []
+    for path, status in _files(context, ""):
+        place = context.blobstore.place_at(path)
+        if place is None or place.published or place.digest == NO_DIGEST or not same_file(place, signature_of(status)):
+            continue
+        racy_until_ms = (place.mtime_ns + COARSE_TICK_NS) // 10**6 + place.size // SLOW_BYTES_PER_MS + RECORD_MS
+        records = context.manifest.thread_catalog.sharers(place.digest)
+        if place in compared or all(stamp_ms(record.hlc) > racy_until_ms for record in records):
+            continue
+        has_tick_ended = time.time_ns() > place.mtime_ns + COARSE_TICK_NS
+        if _differs(context, place, status):
+            rewritten.append(path)
+        elif has_tick_ended and len(compared) < COMPARED_MAX:
+            compared.add(place)
+    return rewritten
+
+
+def _differs(context: AgentContext, place: Place, status: os.stat_result) -> bool:
+    try:
+        fd = os.open(context.store.root / place.path, FILE_FLAGS)
+    except FileNotFoundError:
+        return False
+    try:
+        return hash_file(FileLayer(), fd).digest != place.digest
+    finally:
+        close_between_copies(fd, status)
+
+
+def _files(context: AgentContext, top: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the regular files below a directory of the root, except those of directory artifacts."""
+
+    def enters(path: str) -> bool:
+        return not (top + path in (OWN_FOLDER, PEERS_FOLDER) or context.blobstore.place_at(f"{top}{path}/"))
+
+    for path, found in walk(context.store.root / top, ignore_error, enters=enters):
+        if found.is_file(follow_symlinks=False):
+            with suppress(FileNotFoundError):
+                yield top + path, found.stat(follow_symlinks=False)

@@ -1,0 +1,86 @@
+"""Mutants of the verifier, and of the code that calls it."""
+
+from tests.mutants.mutant import LOSING, Mutant
+
+VERIFIER_MUTANTS = (
+    Mutant(
+        LOSING,
+        "trusts the stat of a racily clean file",
+        "node/agent/verifier/directory.py",
+        "if _is_racy(status, self.taken_ns):",
+        "if False:",
+        "tests/node/agent/test_verifier_directory.py",
+    ),
+    Mutant(
+        LOSING,
+        "trusts the stat of a file that was open",
+        "node/agent/verifier/directory.py",
+        " or path in self.listing.index.open_files:",
+        ":",
+        "tests/node/agent/test_verifier_directory.py",
+    ),
+    Mutant(
+        LOSING,
+        "trusts the stat of a file in memory",
+        "node/agent/verifier/directory.py",
+        "if hiding[status.st_dev]:",
+        "if False:",
+        "tests/node/agent/test_verifier_directory.py",
+    ),
+    Mutant(
+        LOSING,
+        "overlooks the commits in a database's WAL",
+        "node/agent/verifier/directory.py",
+        "if not logs_ns and self._has",
+        "if self._has",
+        "tests/e2e/test_verifier.py -k last_report",
+    ),
+    Mutant(
+        LOSING,
+        "assumes that a repair has worked",
+        "node/agent/safety/repair.py",
+        "lacking | dict.fromkeys(differing, DIFFERS)",
+        "lacking",
+        "tests/e2e/test_verifier.py -k last_report",
+    ),
+    Mutant(
+        LOSING,
+        "calls a run safe without comparing its directory",
+        "node/api/handlers/watch.py",
+        "if ended and not why:",
+        "if False:",
+        "tests/e2e/test_verifier.py -k a_run_repairs",
+    ),
+    Mutant(
+        LOSING,
+        "overlooks content that the manifest does not know",
+        "node/agent/safety/files.py",
+        "await self._find_unknown_content()",
+        "pass",
+        "tests/e2e/test_verifier.py -k does_not_know",
+    ),
+    Mutant(
+        LOSING,
+        "says yes although the verifier has not finished",
+        "protocol/verdict.py",
+        "files.awaits_verifier and not obstacles",
+        "False",
+        "tests/protocol/test_verdict.py",
+    ),
+    Mutant(
+        LOSING,
+        "calls a job safe without asking for its shares",
+        "node/agent/safety/repair.py",
+        "[*of_shares, *records]",
+        "records",
+        "tests/e2e/test_run_lost_copies.py -k lost_share",
+    ),
+    Mutant(
+        LOSING,
+        "forgets the directories of ended runs",
+        "node/agent/safety/inspection.py",
+        "with_ended_runs=not drain",
+        "with_ended_runs=False",
+        "tests/e2e/test_run_lost_copies.py -k last_copy",
+    ),
+)

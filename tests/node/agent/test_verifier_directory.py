@@ -1,0 +1,70 @@
+"""The verifier reads a file again exactly if its stat proves nothing. Each listing here has the wrong hash."""
+
+import math
+import os
+from contextlib import nullcontext
+
+import pytest
+
+from node.agent.verifier import directory
+from storage.blobstore.own_links import removing_link
+from storage.snapshots.entries import Entry
+from storage.snapshots.listing import Listing
+from storage.snapshots.stamps import stamp_of
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory, "NEWEST_BYTES", 0)
+    monkeypatch.setattr(directory, "hides_writes", lambda fd: False)
+    (tmp_path / "save").write_bytes(b"weights")
+    os.link(tmp_path / "save", tmp_path / "held")
+    status = (tmp_path / "save").stat()
+    listing = Listing()
+    listing.put(Entry("save", stamp_of(status), "f", 0o644, status.st_mtime_ns, "0" * 64, ((1, 0, 7),)))
+    taken_ns = status.st_ctime_ns + 10**10
+    return directory.Comparison(str(tmp_path), listing, taken_ns, 0, {"held"}, {}, nullcontext, math.inf)
+
+
+def change_only_ctime(path):
+    before = path.stat()
+    while path.stat().st_ctime_ns == before.st_ctime_ns:
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@pytest.mark.parametrize("written", ["never", "before", "after"])
+def test_the_removal_of_spores_link_explains_only_its_own_ctime(check, tmp_path, written):
+    if written == "before":
+        change_only_ctime(tmp_path / "save")
+    with removing_link(tmp_path / "held"):
+        (tmp_path / "held").unlink()
+        change_only_ctime(tmp_path / "save")  # even within one tick
+    if written == "after":
+        change_only_ctime(tmp_path / "save")
+    assert bool(check.differences()) == (written != "never")
+
+
+def test_a_racily_clean_file_is_read(check):
+    check.taken_ns = check.listing.get("save").mtime_ns + 1
+    assert list(check.differences()) == ["save"]
+
+
+def test_a_file_that_was_open_is_read(check):
+    check.listing.index.open_files.add("save")
+    assert list(check.differences()) == ["save"]
+
+
+def test_a_file_in_memory_is_read(check, monkeypatch):
+    monkeypatch.setattr(directory, "hides_writes", lambda fd: True)
+    assert list(check.differences()) == ["save"]
+
+
+def test_the_newest_files_are_read(check, monkeypatch):
+    monkeypatch.setattr(directory, "NEWEST_BYTES", 7)
+    assert list(check.differences()) == ["save"]
+
+
+def test_a_comparison_without_time_has_no_result(check):
+    check.until = 0
+    with pytest.raises(TimeoutError):
+        check.differences()
