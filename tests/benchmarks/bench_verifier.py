@@ -52,7 +52,7 @@ def saving(code, sizes_mib):
     """Yield a holder, and a machine whose command has just been told to save."""
     defaults = dict.fromkeys(("auto_sync_interval_seconds", "gossip_interval_seconds", "flush_seconds"))
     with running({"home": {}}, **defaults) as fleet, tempfile.TemporaryDirectory() as folder:
-        fleet.stop("home")
+        fleet.terminate("home")
         keep_released(fleet, code, "home")
         fleet.start("home")
         with MachineOfBuild(Path(folder, "disk")) as machine:

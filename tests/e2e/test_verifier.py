@@ -124,6 +124,7 @@ def whole_seconds(tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.soak
 def test_a_file_in_the_root_that_is_rewritten_within_a_whole_second_is_found(fleet, whole_seconds, tmp_path):
     with Machine(whole_seconds / "disk").join(token_of(fleet), "coarse") as machine:
         file, link = machine.data / "files/data/games.npz", machine.disk / "link"

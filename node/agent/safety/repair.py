@@ -160,7 +160,14 @@ async def confirm_snapshot(
         return RETIRED
     of_shares = [record for share in shares for record in share.records]
     check = CopyCheck(agent, audit_of_run([*of_shares, *records]))
-    audit = asyncio.create_task(Resender(agent, shares).audit(check, time.monotonic() + max(SECONDS_MIN, seconds)))
+    until = time.monotonic() + max(SECONDS_MIN, seconds)
+
+    async def confirm() -> None:
+        resender = Resender(agent, shares)
+        while not await resender.audit(check, until):
+            continue  # the next audit sends the rebuilt parts
+
+    audit = asyncio.create_task(confirm())
     try:
         while not audit.done():
             await asyncio.wait([audit], timeout=POLL_SECONDS)
@@ -168,8 +175,7 @@ async def confirm_snapshot(
                 return RETIRED
             if not agent.is_snapshot_durable(index):
                 return RETRACTED  # the watch's next full scan stores that content again
-        if not audit.result():
-            return RETRACTED
+        audit.result()
     finally:
         audit.cancel()
     return decide(replace(check.evidence, files=FileReport(complete=True), store_trouble=NO_REASON)).why

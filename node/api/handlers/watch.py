@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
-from node.agent.safety.repair import confirm_snapshot, verify_ended
+from node.agent.safety.repair import confirm_snapshot, lost_among, verify_ended
 from node.api.downloads import Blocks, Downloads
 from node.api.remains import remains_of
 from node.api.stream_rows import StreamRows
@@ -147,6 +147,9 @@ class WatchHandler:
         of_shares = []
         if watch.registration.job is not None:
             prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
+            lost = [each for each in shares.stored(shares.newest(prefix)) if lost_among(agent, each.records)]
+            if ended and index is not None and lost:  # or the hosts would wait for each other's lost shares
+                await confirm_snapshot(agent, index, now + seconds - agent.loop.time(), lost)
             lacking = await shares.wait(now + seconds, prefix, own=True)
             why = why or next((Reason(each.code, f"{name}: {each}") for name, each in lacking.items()), NO_REASON)
             of_shares = shares.stored(save for save in shares.newest(prefix) if save.is_whole)
