@@ -96,7 +96,9 @@ def test_a_run_whose_holder_has_lost_the_save_and_one_bit(fleet: LocalFleet, tmp
     files, source = outputs(100_000), tmp_path / "source"
     write_folder(source, files)
     with Machine(tmp_path / "gpu").join(token_of(fleet), "gpu") as machine:
-        assert machine.run("run7", ["cp", "-r", f"{source}/.", machine.outputs]) == 0, machine.said()
+        assert machine.run("run7", ["true"]) == 0, machine.said()
+        fleet.ask("home", "hold", name="run7", label="empty")  # this older snapshot stays intact
+        assert machine.run("run7", ["cp", "-r", f"{source}/.", machine.outputs], "--again") == 0, machine.said()
         leave(fleet, machine)
     lose(fleet, files[SAVE])
     rot(fleet, files["samples/7.dat"])
