@@ -51,7 +51,7 @@ def salvage(path: Path, scratch: Path | None = None) -> Salvaged:
                 found.files |= {str(name): digest for name, digest in places if digest != NO_DIGEST}
             stated = _rows(connection, "SELECT CAST(value AS INTEGER) FROM facts WHERE key = 'last_hlc'", found)
             newest = max((key.hlc for key in found.records), default=0)
-            (found.last_hlc,) = next(stated, (newest,))
+            (found.last_hlc,) = max(stated, default=(newest,))
     return found
 
 

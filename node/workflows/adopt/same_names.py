@@ -14,7 +14,7 @@ from protocol.streams.summary import stream_of
 from protocol.values import Record, text_in
 
 SUFFIX = "-adopted"
-NAME_CHARACTERS = 40  # of the old name, so that the new one stays valid
+NAME_CHARACTERS = 40  # the old name is cut to this length, so that the new one stays valid
 
 
 def apart_from_cluster(client: Client, records: list[Record]) -> list[Record]:
