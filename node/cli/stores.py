@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,15 +27,38 @@ store_option = click.option(
 )
 
 
+def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...], str | None]:
+    """Return the values of `--store` and `--to`. A directory after `--to`, such as a downloaded bucket, is a store."""
+    if to is not None and os.path.isdir(to):
+        return (*stores, Path(to)), None
+    return stores, to
+
+
+def view_of(stores: Sequence[Path]) -> StoreView:
+    """Read the directories, and say where a root without a catalog has the data that cannot be listed."""
+    from node.reader.catalog import CATALOG
+    from node.recovery.view import StoreView
+    from protocol.names import OWN_FOLDER
+
+    store = StoreView(stores)
+    for root in store.reader.roots:
+        if os.path.exists(root / OWN_FOLDER / "store") and not os.path.exists(root / CATALOG):
+            message = (
+                f"spore: {root} has no catalog, so its runs are unnamed. Its databases and other artifacts are not "
+                "listed or verified; copy them from it and its peers/ as ordinary files"
+            )
+            click.echo(plain(message), err=True)
+    return store
+
+
 @contextmanager
 def opened(stores: Sequence[Path], to: str | None) -> Iterator[tuple[StoreView, Path]]:
     """Yield the directories' content, and a stand-in for the data directory. Warns of damaged descriptions."""
     from node.recovery.requests import serving
-    from node.recovery.view import StoreView
 
     if to is not None:
         raise CommandError("use only one of --store and --to", EXIT_USAGE)
-    store = StoreView(stores)
+    store = view_of(stores)
     for path, trouble in store.reader.troubles.items():
         click.echo(plain(f"spore: warning: {path}: {trouble}"), err=True)
     with serving(store) as served:

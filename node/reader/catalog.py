@@ -62,15 +62,25 @@ class Journal:
     records: dict[RecordKey, Record] = field(default_factory=dict)
     files: dict[str, Digest] = field(default_factory=dict)  # by path below the root
     _serials: dict[RecordKey | str, int] = field(default_factory=dict)
+    _valid_at: dict[int, bool] = field(default_factory=dict)  # whether any copy has a valid line at an offset
+
+    @property
+    def has_lost_lines(self) -> bool:
+        return not all(self._valid_at.values())
 
     def apply(self, lines: Iterable[bytes]) -> bool:
         """Apply the valid lines. Return whether all were valid, apart from a last one that was cut off."""
         is_intact = True
+        offset = 0
         for line in lines:
             try:
                 self._apply(line.rstrip(b"\r\n"))
+                self._valid_at[offset] = True
             except _MALFORMED:
-                is_intact &= not line.endswith(b"\n")
+                if line.endswith(b"\n"):
+                    is_intact = False
+                    self._valid_at.setdefault(offset, False)
+            offset += len(line)
         return is_intact
 
     def _apply(self, line: bytes) -> None:

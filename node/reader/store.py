@@ -53,6 +53,7 @@ class Reader:
         self.expected: dict[Digest, Path] = {}  # the content that a description places in these directories
         self.unexplained: set[Digest] = set()  # stored content that no record names
         self.troubles: dict[Path, str] = {}  # descriptions that are damaged, and directories that cannot be listed
+        self.gap = ""  # why a catalog may lack changes to any name
         self._copies: dict[Digest, dict[Copy, None]] = {}
         self._intact: dict[Copy, bool] = {}
         self._removed: set[Digest] = set()  # of the snapshots that a backup marks as deleted
@@ -88,6 +89,10 @@ class Reader:
                 return copy
         return None
 
+    def is_lost(self, digest: Digest) -> bool:
+        """Whether some content has no copy, or only copies that `intact` has found damaged."""
+        return not any(self._intact.get(copy, True) for copy in self.copies(digest))
+
     def _add_copy(self, root: Path, path: Path, digest: Digest) -> None:
         if os.path.isfile(path):
             self._note(Copy(digest, path))
@@ -108,9 +113,14 @@ class Reader:
                 if folder in PRIVATE_FOLDERS:
                     self.unexplained.add(digest)
         with self._reading(root):
-            for name in journal_names(root):
+            names = journal_names(root)  # those of one member differ only in the last 8 digits
+            for name in names:
                 journal, damaged = read_journal(root, name)
                 self.troubles |= dict.fromkeys(damaged, "this copy of the catalog is damaged or missing")
+                if journal.has_lost_lines:
+                    self.gap = f"some lines are damaged in both copies of the catalog of {root}"
+                elif not journal.cluster and sum(other[:-8] == name[:-8] for other in names) > 1:
+                    self.gap = f"the agent could not rewrite the catalog of {root}, whose disk may have been full"
                 self.journals.append(journal)
                 self.add(root, journal.records.values(), journal.files)
 

@@ -12,6 +12,7 @@ from node.api.stream_rows import StreamRows
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.live.marks import mode_of
+from node.recovery.salvage import salvage_database, salvage_folder
 from node.recovery.view import StoreView
 from node.restore.artifacts import save_snapshot
 from node.restore.workflow import Restored, advice_on_damage
@@ -32,13 +33,13 @@ Row = dict[str, Any]
 def version_rows(store: StoreView, name: str) -> list[Row]:
     """Describe an artifact's versions like snapshots. The id of a plain version is the start of its digest."""
     rows = []
-    describer = StreamRows(store.streams, store.streams.is_available)
+    describer = StreamRows(store.streams, store.may_be_whole)
     for record in store.versions(name):
         if is_composite(record.name):
             row: Row = {**describer.snapshot(record)}
         else:
             row = {**describer.snapshot(None), "time": taken_at(record), "node": record.origin, "bytes": record.size}
-            row["durable"] = bool(store.reader.copies(record.digest))
+            row["durable"] = store.may_be_whole(record)
         retention = {"rule": "", "kept": "", "kept_until": None, "hold": ""}
         rows.append(row | retention | {"snapshot": _id_of(record), "available": row["durable"], "was_stored": True})
     return rows
@@ -56,21 +57,25 @@ def restore_version(store: StoreView, served: Path, name: str, version: str, tar
     if os.path.lexists(target):
         raise CommandError(f"{target} exists; name a new path", EXIT_USAGE, code=Code.CONFLICT)
     record = next(each for each in store.versions(name) if _id_of(each) == version)
-    row = rows.pop(version)
+    row = rows[version]
+    missing: dict[str, str] = {}
     with usage_errors(writing=target):
         target.parent.mkdir(parents=True, exist_ok=True)
         try:
-            files = _save(store, served, record, target)
+            files = _save(store, served, record, target, missing)
         except (SporeError, FileError) as error:
-            advice = advice_on_damage([key for key, other in rows.items() if other["available"]])
+            older = [each for each in store.versions(name) if each.order < record.order and store.may_be_whole(each)]
+            advice = advice_on_damage(list(map(_id_of, older)))
             raise CommandError(f"{name} cannot be restored: {error}; {advice}", code=code_of(error)) from error
-    return Restored(name, version, row["time"], row["node"], files, row["bytes"], "", None, row["bytes"])
+    return Restored(
+        name, version, row["time"], row["node"], files, row["bytes"], "", None, row["bytes"], missing=missing
+    )
 
 
-def _save(store: StoreView, served: Path, record: Record, target: Path) -> int:
-    """Create the file or directory, and return the number of its files."""
+def _save(store: StoreView, served: Path, record: Record, target: Path, missing: dict[str, str]) -> int:
+    """Create the file or directory, and return the number of its files. Add the damaged ones to `missing`."""
     if not is_composite(record.name):
-        return _save_plain(store, record, target)
+        return _save_plain(store, record, target, missing)
     records = store.streams.whole(record)
     if records is None:
         raise CommandError("some of its parts never arrived", code=Code.UNAVAILABLE)
@@ -79,14 +84,19 @@ def _save(store: StoreView, served: Path, record: Record, target: Path) -> int:
         with Client(served) as client, new_folder(target) as folder:
             client.ask("get", name=name, version=record.digest.hex())
             return extract_blocks(client.blocks(), folder)
+    if not is_directory(record) and None in [store.reader.intact(part.digest) for part in records]:
+        salvage_database(store.reader, records, target)
+        return 1
     header = {"name": name, "snapshot": snapshot_id(record), "folder": is_directory(record), "mode": mode_of(record)}
     header["segments"] = [(part.digest.hex(), part.size) for part in records]
     return int(save_snapshot(served, header, target).get("files", 1))
 
 
-def _save_plain(store: StoreView, record: Record, target: Path) -> int:
+def _save_plain(store: StoreView, record: Record, target: Path, missing: dict[str, str]) -> int:
     copy = store.reader.intact(record.digest)
     if copy is None:
+        if (files := salvage_folder(store.reader.copies(record.digest), target, missing)) is not None:
+            return files
         where = store.reader.expected.get(record.digest, "its file")
         raise CommandError(f"{where} is missing, damaged or modified", code=Code.DATA_DAMAGED)
     header = {"name": called(record.name), "size": record.size, "blake3": record.blake3.hex()}

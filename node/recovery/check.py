@@ -7,7 +7,6 @@ from typing import Any
 
 from node.recovery.view import StoreView
 from node.workflows.progress import Position, ProgressLine
-from protocol.names import is_composite
 from protocol.streams.output import is_output
 from protocol.streams.summary import taken_at
 from protocol.values import Record
@@ -40,5 +39,5 @@ def check(store: StoreView) -> dict[str, Any]:
 
 
 def _is_whole(store: StoreView, version: Record) -> bool:
-    records = store.streams.whole(version) if is_composite(version.name) else [version]
+    records = store.parts_of(version)
     return records is not None and all(store.reader.intact(record.digest) for record in records)

@@ -63,7 +63,7 @@ class StoreRequests:
     def __init__(self, store: StoreView) -> None:
         self._store = store
         self._view = store.streams
-        self._rows = StreamRows(store.streams, store.streams.is_available)
+        self._rows = StreamRows(store.streams, store.may_be_whole)
 
     def route(self, command: str) -> Callable[..., Any]:
         handler: Callable[..., Any] | None = getattr(self, command, None)
@@ -113,7 +113,7 @@ class StoreRequests:
 
     async def snapshots(self, name: str) -> Sequence[object]:
         self._require(name)
-        return await self._rows.snapshots(name)
+        return [{**row, "available": row["durable"]} for row in await self._rows.snapshots(name)]
 
     async def saves(self, name: str) -> Sequence[object]:
         return await self._rows.saves(name)

@@ -15,7 +15,7 @@ from node.reader.store import NoStoreError, Reader
 from node.reader.unnamed import unnamed_snapshots
 from protocol.core import NodeCore
 from protocol.fleet import RESERVED_KIND, WATCH_KIND, Fleet
-from protocol.names import OWN_FOLDER, called, folder_name
+from protocol.names import OWN_FOLDER, called, folder_name, is_composite
 from protocol.sketch.sketch import Sketch
 from protocol.streams.leases import LEASES, Lease
 from protocol.streams.order import result_of, snapshots_of
@@ -31,7 +31,7 @@ NODE = "-"  # no real node has this name
 
 class _Manifest(ManifestReader):
     def sketch(self) -> Sketch:
-        raise NotImplementedError("this manifest is compared with no other")
+        raise AssertionError("this manifest is compared with no other")
 
 
 class StoreView:
@@ -87,6 +87,15 @@ class StoreView:
                 versions.append(record)
         return sorted(versions, key=lambda record: record.order, reverse=True)
 
+    def parts_of(self, version: Record) -> list[Record] | None:
+        """Return the records of all of a version's content. None if one is missing."""
+        return self.streams.whole(version) if is_composite(version.name) else [version]
+
+    def may_be_whole(self, version: Record) -> bool:
+        """Whether a version has all its parts, and no read has found one damaged."""
+        records = self.parts_of(version)
+        return records is not None and not any(self.reader.is_lost(record.digest) for record in records)
+
     def require_outside(self, target: Path) -> None:
         """Refuse a destination that would change a store, which may have the only copy."""
         real = target.resolve()
@@ -94,15 +103,21 @@ class StoreView:
             if real == root or real.is_relative_to(root / OWN_FOLDER):
                 raise CommandError(f"{target} belongs to the store; restore to another directory", EXIT_USAGE)
 
+    def gap(self, name: str) -> str:
+        """Return why the descriptions of a full name may be incomplete, or ""."""
+        for path, trouble in self.reader.troubles.items():
+            if folder_of(name) in str(path):
+                return f"{path}: {trouble}"
+        return self.reader.gap
+
     def doubt(self, name: str) -> str:
         """Return why the first snapshot of a run or a watched directory may not be the current one, or ""."""
         stream = stream_of(name)
         snapshots = snapshots_of(self.streams, name)
         if any(records[-1] in snapshots for records in self._unnamed):
             return ""
-        for path, trouble in self.reader.troubles.items():
-            if folder_of(stream) in str(path):
-                return f"{path}: {trouble}"
+        if gap := self.gap(stream):
+            return gap
         result = result_of(self.streams, name)
         if result is not None and all(Summary.of(index).generation <= result.generation for index in snapshots):
             is_described = self.streams.at(stream, result.position) is not None

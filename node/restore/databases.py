@@ -130,7 +130,7 @@ def _assemble(source: ShownSource, tables: Sequence[_Table], kept: Path, mode: i
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, mode & 0o777 | 0o600), "r+b", 0) as file:
             with source.showing(sum(table.part.size for table in tables)):
                 _copy_all(source, tables, kept, file.fileno())
-            if plain_hash := _finish(file.fileno(), description):
+            if plain_hash := finish_file(file.fileno(), description):
                 os.fchmod(file.fileno(), os.fstat(file.fileno()).st_mode & (mode | 0o400))
                 os.fsync(file.fileno())
                 return plain_hash
@@ -192,7 +192,7 @@ def _write_pages(fd: int, pages: np.ndarray, content: memoryview, page_bytes: in
             rest, offset = rest[written:], offset + written
 
 
-def _finish(fd: int, description: Description) -> str:
+def finish_file(fd: int, description: Description) -> str:
     """Check the pages, and give the file its size and header. Return its BLAKE3, or "" if the check fails.
 
     As in `Assembly`, a database's header says that it has a rollback journal.

@@ -74,7 +74,7 @@ class Restored:
 
 def advice_on_damage(older: list[str]) -> str:
     """Say how to get more of a damaged snapshot, and name some of the `older` ones."""
-    advice = "start the nodes that hold it, or `spore adopt` a backup"
+    advice = "start the nodes that hold it, `spore adopt` a backup, or name other disks with --store"
     if not older:
         return advice
     return f"{advice}; --snapshot restores an older one with no known damage: {', '.join(older[:OLDER_NAMED_MAX])}"

@@ -19,7 +19,7 @@ from tests.docs.pages import DOCS
 from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, durable, running, written
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.command_line import spore
+from tests.support.command_line import spore, until
 from tests.support.layouts import LAYOUTS
 from tests.support.rented import Machine
 from tests.support.trees import contents, files_of, flip, safetensors, write
@@ -167,6 +167,7 @@ def test_a_root_without_a_catalog_lists_its_snapshots_by_time_and_content(disk, 
     rows = [row for row in answer("runs", "--store", root) if row["checkpoint"] == "model-200.safetensors"]
     newest = max(rows, key=lambda row: row["time"])
     assert "samples" in newest["why"]
+    assert "peers/" in spore("verify", "--store", root).output
     answer("restore", newest["name"], tmp_path / "back", "--store", root)
     assert files_of(tmp_path / "back") == disk.directories["run7"]
 
@@ -184,6 +185,79 @@ def test_a_command_that_would_change_a_store_is_refused(disk, tmp_path):
     for words in (["run7", "--hold", "x"], ["run7", disk.root], ["model/put.bin", write(tmp_path / "mine")]):
         assert spore("restore", *words, "--store", disk.root).exit_code == 2
     assert "hidden files" in spore("runs", "--store", tmp_path).output
+
+
+def test_a_directory_after_to_is_read_as_a_store(disk):
+    for words in (["runs"], ["logs", "run7"], ["restore", "run7", "--list"]):
+        assert spore(*words, "--to", disk.root).exit_code == 0
+
+
+@pytest.fixture
+def root(disk, tmp_path):
+    """A copy in which each artifact has one file, as it has with hard links."""
+    return shutil.copytree(disk.root, tmp_path / "root", ignore=shutil.ignore_patterns("links", "many"))
+
+
+def test_a_directory_artifact_loses_only_its_damaged_files(disk, root, tmp_path):
+    expected = disk.directories["model/few"]
+    write(root / "few/added by a file manager")
+    answer("restore", "model/few", tmp_path / "whole", "--store", root)
+    assert files_of(tmp_path / "whole") == expected
+    flip(root / "few/b/c.txt", 0)
+    result = spore("restore", "model/few", tmp_path / "part", "--store", root)
+    assert (result.exit_code, "b/c.txt was not restored" in result.output) == (1, True)
+    assert files_of(tmp_path / "part") == {"a.bin": expected["a.bin"]}
+
+
+@pytest.mark.parametrize("name", ["run7", DATABASE])
+@pytest.mark.parametrize(("harm", "code"), [("other lines", 0), ("the same line", 1), ("a full disk", 1)])
+def test_a_restore_fails_if_the_catalog_may_lack_a_later_change(root, tmp_path, name, harm, code):
+    for number, path in enumerate(sorted((root / CATALOG).iterdir())):
+        if harm == "a full disk":
+            path.with_stem(path.stem[:-8] + "0" * 8).touch()
+        else:
+            content = path.read_bytes()
+            flip(path, content.rindex(b" writer ") if number and harm == "other lines" else content.index(b" writer "))
+    assert spore("restore", name, tmp_path / "back", "--store", root).exit_code == code
+    assert (tmp_path / "back").exists()
+
+
+def test_a_snapshot_that_shares_the_damage_is_not_advised(disk, root, tmp_path):
+    for path in (root / ".spore/versions").iterdir():
+        if path.read_bytes() == disk.directories["run7"]["model-100.safetensors"]:
+            flip(path, 0)
+    result = spore("restore", "run7", tmp_path / "back", "--store", root)
+    assert (result.exit_code, "--store" in result.output) == (1, True)
+    for row in answer("restore", "run7", "--list", "--store", root):
+        assert row["step"] is None or row["snapshot"] not in result.output
+
+
+def test_a_database_with_a_damaged_segment_returns_while_its_pages_survive(tmp_path):
+    replica = "peers/gpu/games/live.db"
+    with running({"home": {"provider": "one"}, "gpu": {"ephemeral": True}}) as fleet:
+        home = fleet.nodes["home"].root
+        (fleet.nodes["gpu"].root / "games").mkdir()
+        with closing(sqlite3.connect(fleet.nodes["gpu"].root / "games/live.db", isolation_level=None)) as database:
+            database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games AS SELECT randomblob(20000000)")
+            assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            database.execute("INSERT INTO games VALUES (randomblob(9000))")
+            assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            until(lambda: (home / replica).exists() and games_in(home / replica) == 2)
+            fleet.kill("home")
+        root = copy_plainly(home, tmp_path / "root")
+    shutil.rmtree(root / ".spore/links", ignore_errors=True)
+    segment = max((root / ".spore/versions").iterdir(), key=os.path.getsize)
+    flip(segment, 200)  # the first page has been replaced since
+    flip(root / replica, 1 << 20)
+    answer("restore", DATABASE, tmp_path / "a.db", "--store", root)
+    assert games_in(tmp_path / "a.db") == 2
+    flip(segment, 1 << 20)
+    result = spore("restore", DATABASE, tmp_path / "b.db", "--store", root)
+    assert (result.exit_code, replica in result.output, (tmp_path / "b.db").exists()) == (1, True, False)
+    flip(root / replica, 1 << 20)
+    segment.unlink()
+    answer("restore", DATABASE, tmp_path / "b.db", "--store", root)
+    assert (tmp_path / "b.db").read_bytes() == (tmp_path / "a.db").read_bytes()
 
 
 def damage(root, random):

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import command
-from node.cli.stores import opened, store_option
+from node.cli.stores import locations, opened, store_option
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import Code
 
@@ -36,6 +36,7 @@ def logs(
     A run's output is available on every node, and has all its recent attempts. Without RUN, or with a data directory,
     this reads the agent's journal if a systemd unit is installed, and otherwise its log file.
     """
+    stores, to = locations(stores, to)
     if subject is not None and stores:
         from node.run.logs import print_log
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from node.cli.options import SECONDS, UserPath, ask, command
-from node.cli.stores import opened, store_option
+from node.cli.stores import locations, opened, store_option
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import DIRECTORY
 from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
@@ -74,6 +74,7 @@ def restore(
     exits 1. Other options list, hold and roll back snapshots. With --store, NAME may also be the full name of any
     artifact, such as a database.
     """
+    stores, to = locations(stores, to)
     choice = Choice(parse_moment(at), node, snapshot)
     _check_options(path, choice, listing, rollback, hold, release)
     changes_run = any(option is not None for option in (rollback, hold, release))
@@ -169,17 +170,17 @@ def _from_stores(
         _print_snapshots(versions, as_json) if versions else _list(data, name, as_json)
         return
     store.require_outside(target)
+    doubt = "" if choice.snapshot else store.doubt(name) if is_directory else store.gap(name)
+    if doubt:  # first, because missing files end the command with their own error
+        _warn(f"this may not be the current snapshot of {name}: {doubt}")
     if versions:
         if only:
             raise CommandError("--only applies to runs and watched directories", EXIT_USAGE)
         version = choice.snapshot or matching(name, versions, choice.at, choice.node)[0]["snapshot"]
         _report(restore_version(store, data, name, version, target), target, as_json)
-        return
-    doubt = "" if choice.snapshot else store.doubt(name)
-    if doubt and is_directory:  # first, because missing files end the command with their own error
-        _warn(f"this may not be the current snapshot of {name}: {doubt}")
-    _restore(data, name, target, choice, keep_extra, as_json, only)
-    _name_other_directories(data, name, [f"--store={root}" for root in store.reader.roots])
+    else:
+        _restore(data, name, target, choice, keep_extra, as_json, only)
+        _name_other_directories(data, name, [f"--store={root}" for root in store.reader.roots])
     if doubt:
         message = f"a description of {name} is lost; `spore runs` lists the snapshots that have no name"
         raise CommandError(message, code=Code.DATA_DAMAGED)

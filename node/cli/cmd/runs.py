@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.options import ask, command
-from node.cli.stores import opened, store_option
+from node.cli.stores import locations, opened, store_option
 from node.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 
 Row = dict[str, Any]
@@ -26,6 +26,7 @@ def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: 
     size and copies are those of the newest snapshot. With --store, watched directories are listed too, and the
     durable step is the newest whose parts are all there.
     """
+    stores, to = locations(stores, to)
     if stores:
         with opened(stores, to) as (_, served):
             rows = ask(served, "runs", name=name or "")

@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from node.cli.options import command
-from node.cli.stores import store_option
+from node.cli.stores import store_option, view_of
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import counted, in_bytes, moment, print_json, print_table, short
 from node.workflows.progress import stream_result
@@ -46,9 +46,8 @@ def verify(rebuild: bool, stores: tuple[Path, ...], directory: Path, as_json: bo
 
 def _verify_stores(stores: tuple[Path, ...], as_json: bool) -> None:
     from node.recovery.check import check
-    from node.recovery.view import StoreView
 
-    result = check(StoreView(stores))
+    result = check(view_of(stores))
     if as_json:
         print_json(result)
     else:
