@@ -58,7 +58,7 @@ class Journal:
     """The result of the lines that were applied so far."""
 
     cluster: str = ""
-    last_hlc: Hlc = 0  # of the writer's manifest, at the last append
+    last_hlc: Hlc = 0  # the writer's manifest had it at the last append
     records: dict[RecordKey, Record] = field(default_factory=dict)
     files: dict[str, Digest] = field(default_factory=dict)  # by path below the root
     _serials: dict[RecordKey | str, int] = field(default_factory=dict)

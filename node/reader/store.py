@@ -44,7 +44,7 @@ def root_in(directory: Path) -> Path:
 
 
 class Reader:
-    """What some directories store. The constructor lists them, and raises only NoStoreError."""
+    """The content of some directories. The constructor lists them, and raises only NoStoreError."""
 
     def __init__(self, directories: Iterable[Path]) -> None:
         self.roots = [root_in(directory) for directory in directories]
@@ -177,7 +177,7 @@ class Reader:
 
     @contextmanager
     def _reading(self, path: Path) -> Iterator[None]:
-        """Note a read error, and go on with the next file."""
+        """Note a read error, and continue with the next file."""
         try:
             yield
         except (FileNotFoundError, NotADirectoryError):

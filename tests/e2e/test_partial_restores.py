@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import spore
+from node.backup.streams.layout import CONTROL, CONTROLS
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from storage.portable.scan import MANY_FILES
@@ -225,6 +226,11 @@ def test_damaged_records_in_a_bucket(store: Store, tmp_path: Path) -> None:
         bucket = Bucket(store, machine, outputs(100))
         assert other.run("run8", ["true"], "--to", bucket.url) == 0, other.said()
         documents = [key for key in bucket.objects("watch_run7-") if "/snapshots/" in key]
+        control = max(documents).partition("/snapshots/")[0] + f"/{CONTROLS}{'0' * 16}{CONTROL}"
+        bucket.put(control, b"damaged")
+        done = bucket.spore("restore", "run7", tmp_path / "doubted")
+        assert (done.returncode, (tmp_path / "doubted").exists()) == (1, True), done.stderr
+        bucket.put(control, None)
         bucket.put(".spore/runs/run7.json", b"damaged")
         for content in (b"damaged", None):
             bucket.put(max(documents), content)

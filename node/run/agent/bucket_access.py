@@ -70,7 +70,8 @@ def node_for_run(
         if rolls_back:
             stack.enter_context(lease.held_for_rollback())
         directory = stack.enter_context(_temporary_node(data, location, run))
-        if not _adopt_run(directory, name, say, needs_current):
+        adopted = _adopt_run(directory, name, say, needs_current)
+        if not adopted["found"]:
             raise CommandError(f"{url} has no snapshot of {name}; check the name and the URL", code=Code.NOT_FOUND)
         if name == run:
             for other in sorted(lease.watches):
@@ -78,12 +79,15 @@ def node_for_run(
         if rolls_back:
             _ensure_lease(directory, run)
         yield directory
+        if needs_current and adopted["warnings"]:
+            message = f"this may not be the current snapshot of {name}, because a rollback may be lost; see --list"
+            raise CommandError(message, code=Code.DATA_DAMAGED)
         if changes_run:
             _store_holds_and_lease(directory, run)
 
 
-def _adopt_run(directory: Path, name: str, say: Callable[[str], None], needs_current: bool = False) -> bool:
-    """Have a temporary node read a run's records, and return whether it has snapshots. Damage is reported."""
+def _adopt_run(directory: Path, name: str, say: Callable[[str], None], needs_current: bool = False) -> dict[str, Any]:
+    """Have a temporary node read a run's records, and return its response. Damage is reported."""
     with Client(directory) as client:
         adopted = client.ask("adopt_stream", name=stream_of(name))
         if adopted["damage"] and needs_current:
@@ -91,13 +95,13 @@ def _adopt_run(directory: Path, name: str, say: Callable[[str], None], needs_cur
             raise CommandError(f"{adopted['damage']}; {advice_on_damage(older)}", code=Code.UNAVAILABLE)
     for text in filter(None, [adopted["damage"], *adopted["warnings"]]):
         say(f"warning: {text}")
-    return bool(adopted["found"])
+    return dict(adopted)
 
 
 def _adopt_if_readable(directory: Path, name: str) -> bool:
     """Like `_adopt_run`, but only warn of a run that has no readable snapshot, so that it hides nothing else."""
     try:
-        return _adopt_run(directory, name, print_note)
+        return bool(_adopt_run(directory, name, print_note)["found"])
     except CommandError as error:
         if error.code is not Code.UNAVAILABLE:
             raise
