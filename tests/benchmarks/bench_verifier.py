@@ -1,4 +1,4 @@
-"""What verification costs a run, beside release 0.4.0, which has no verifier.
+"""Measures the cost of verification for a run, beside release 0.4.0, which has no verifier.
 
     python -m tests.benchmarks.bench_verifier [--gib 10] [--rounds 3] [--notice-saves 4 24] [--save-mib 128]
 
