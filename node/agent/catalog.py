@@ -89,7 +89,7 @@ class CatalogKeeper:
         self._changed.set()
 
     async def describe(self, batches: Sequence[Batch]) -> None:
-        """Append committed batches before anyone is told about them."""
+        """Append committed batches before the core acknowledges them."""
         try:
             entries = [entry for batch in batches for entry in self._entries_of(batch)]
             entries += set(self._versions_at(batches)).difference(entries)
