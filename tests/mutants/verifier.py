@@ -1,6 +1,6 @@
 """Mutants of the verifier, and of the code that calls it."""
 
-from tests.mutants.mutant import LOSING, Mutant
+from mutant import LOSING, Mutant
 
 VERIFIER_MUTANTS = (
     Mutant(
