@@ -60,6 +60,7 @@ def test_safe_drain_and_the_last_report_repair_missed_writes_or_say_no(fleet, br
         open(broken.outputs / "train.log", "wb", buffering=0) as log,
     ):
         database.executescript("pragma journal_mode=wal; create table t(b); insert into t values (zeroblob(300000))")
+        database.execute("pragma wal_checkpoint(truncate)").fetchall()  # so the main file equals the first copy
         log.write(b"one\n")
         assert broken.spore("watch", broken.outputs, "--name", "study") == 0
         assert ask_safe(broken)["safe"]
