@@ -236,6 +236,7 @@ class NodeCore:
         self.ctx.now_ms = now_ms
         self._handlers[type(event)](event)
         self._apply_liveness_changes()
+        self.releases.publish_waiting_parts()
         self.publications.publish_settled()
         self.releases.release()
         self.deletions.flush()

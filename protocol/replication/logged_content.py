@@ -12,7 +12,7 @@ from protocol.values import Digest, NodeId, State
 def logging_origins(ctx: Context, members: Membership, digest: Digest) -> set[NodeId]:
     """Return the live members from whose WAL a guest can download some content.
 
-    A member need not ask, because it gets a replica. In a cluster with one member, the content never leaves the WAL.
+    A member need not ask, because it gets a replica. In a cluster with one member, a small put never leaves the WAL.
     """
     origins: set[NodeId] = set()
     if ctx.scope is None or ctx.catalog.holdings(digest):

@@ -9,6 +9,7 @@ very record: a peer that holds the same data under another name would delete it 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from itertools import islice
@@ -124,6 +125,7 @@ class ReplicationBacklog:
         self.settled = settled
         self.open: dict[RecordKey, PendingReplication] = {}
         self.suspended: dict[RecordKey, Record] = {}  # inherited parts without a holder; see `inheritance`
+        self.small_parts: deque[PendingReplication] = deque()  # newly opened, oldest first; `release` removes them
         self.bytes = 0
         self.without: StoreId = b""  # our own store during a drain, when it does not count as a copy
         self.backups = Backups(ctx)
@@ -157,6 +159,8 @@ class ReplicationBacklog:
             )
             self._by_digest.add(record.digest, record.key)
             self.bytes += record.size
+            if own and record.size <= INLINE_BYTES_MAX and is_composite(record.name):
+                self.small_parts.append(pending)
         elif not just_accepted or pending.knowing is not None:
             pending.was_durable = pending.was_durable and not just_accepted
             pending.copies = min(pending.copies, copies)

@@ -15,10 +15,11 @@ from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK
-from protocol.transfers.publication import Publications
+from protocol.transfers.publication import PUBLISH_COUNT, Publications
 from protocol.values import ROTATED_MARK, Digest, Place, Record
 
 CHECK_MS = 1_000  # between checks of private copies that a pending replication protected
+LOGGED_MS_MAX = 2_000  # that a part stays only in the WAL; a peer usually has it much sooner
 
 
 class Releases:
@@ -155,6 +156,17 @@ class Releases:
         newest = self.ctx.current(record.name)
         if newest is not None and newest.key != record.key and self.ctx.holds(newest.digest):
             self.publications.name_held(newest)  # the user's file blocked its path until it was durable
+
+    def publish_waiting_parts(self) -> None:
+        """Write the small parts that are still not durable into the root, which must be readable without the WAL."""
+        waiting = self.backlog.small_parts
+        for _ in range(PUBLISH_COUNT):
+            if not waiting or self.ctx.now_ms < waiting[0].since_ms + LOGGED_MS_MAX:
+                break
+            record = waiting.popleft().record
+            is_logged = record.key in self.backlog.open and INHERITED_MARK not in record.meta
+            if is_logged and self._is_persistent() and not self.ctx.places(record.digest):
+                self.publications.publish_later(record)
 
     def release(self) -> None:
         """After each event, release the WAL entries of durable artifacts and retry deferred deletions of copies."""

@@ -18,9 +18,11 @@ import pytest
 from node.demo import local_fleet
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
+from tests.support import command_line
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, logged, running, spore
 from tests.support.live_files import dump_of, program
 from tests.support.rented import Machine, token_of
+from tests.support.trees import files_of, write
 
 TRAINER = """
 import os, sys, zipfile
@@ -263,3 +265,13 @@ def test_a_node_that_joins_keeps_its_old_data_for_adopt_and_does_not_bring_it_ba
         assert runs_of(fleet, "home") == []
         fleet.spore("home", "adopt", str(home.root))
         assert_all_is_back(fleet, old)
+
+
+@pytest.mark.parametrize("has_peer", [False, pytest.param(True, marks=soak)])
+def test_a_watch_that_no_peer_stores_is_read_from_its_own_root(tmp_path, has_peer):
+    write(tmp_path / "notes/plan.txt", b"plan")
+    with running({"home": {}} | ({"gpu": {"excluded": True}} if has_peer else {})) as fleet:
+        fleet.spore("home", "watch", str(tmp_path / "notes"), "--name", "notes")
+        words = ("restore", "notes", tmp_path / "back", "--store", fleet.nodes["home"].root)
+        fleet.until(lambda: command_line.spore(*words).exit_code == 0, "the root has it", GENEROUS_SECONDS)
+    assert files_of(tmp_path / "back") == {"plan.txt": b"plan"}
