@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from node.reader.catalog import CATALOG
 from tests.docs.pages import DOCS
+from tests.e2e.test_old_roots import new_cluster
 from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, durable, running, written
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
@@ -346,3 +347,25 @@ def test_damage_to_a_downloaded_bucket_costs_only_the_files_that_it_touches(stor
     assert files_of(tmp_path / "whole") == expected
     for seed in seeds:
         check_damaged(source, "run7", expected, tmp_path / "case", seed)
+
+
+def test_a_new_cluster_imports_each_kind_of_directory_at_its_start(disk, tmp_path):
+    with new_cluster("new", {}) as fleet:
+        copy_plainly(disk.root, fleet.nodes["new"].root)
+        fleet.start()
+        for name in ("run7", "sharded", "notes"):
+            fleet.spore("new", "restore", name, str(tmp_path / name))
+            assert files_of(tmp_path / name) == disk.directories[name]
+
+
+def test_adopt_names_the_plain_objects_of_a_downloaded_bucket(store, tmp_path):
+    url = f"{store.new_bucket()}/runs"
+    with Machine(tmp_path / "disk", store.env) as machine:
+        expected = attempt(machine, {"result.txt": b"1"}, "--to", url)
+    source = write_all(tmp_path / "download", store.contents(url) | {"model/best.pt": b"weights"})
+    with running({"new": {}}) as fleet:
+        result = spore("adopt", source, "--dir", fleet.nodes["new"].folder)
+        assert result.exit_code == 1
+        assert "1 plain object not adopted, such as model/best.pt" in result.output
+        fleet.spore("new", "restore", "run7", str(tmp_path / "back"))
+    assert files_of(tmp_path / "back") == expected

@@ -19,6 +19,7 @@ WITH_DIRECTORIES = "4df170a"  # the last build of 0.1.0
 BEFORE_STREAMS = "7074e55a"  # release 0.2.0
 WITH_STREAMS = "8068889e"  # release 0.3.0
 BEFORE_HOLDS = "679cbc42"  # release 0.3.1
+BEFORE_CATALOG = "66611251"  # release 0.4.0
 
 
 def unpacked(folder: Path, *more: str, commit: str = COMMIT) -> Path:

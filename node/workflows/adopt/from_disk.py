@@ -7,6 +7,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from node.backup.ssh_index import FILE
+from node.backup.streams.layout import STREAMS
 from node.backup.streams.plain_files import is_large
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
@@ -14,6 +15,7 @@ from node.pki.identity import CA_CERTIFICATE, IDENTITY_FOLDER
 from node.reader.content import Copy
 from node.reader.store import NoStoreError, Reader
 from node.reader.unnamed_records import unnamed_records
+from node.render.text import counted
 from node.workflows.adopt.same_names import apart_from_cluster
 from node.workflows.adopt.streams import StreamAdoption, streams_in
 from node.workflows.adopt.submit import Attempt, Content, Delivery
@@ -22,10 +24,11 @@ from protocol.clock import stamp_ms
 from protocol.composites import is_index
 from protocol.effects import Inline
 from protocol.errors import Code
-from protocol.names import called, is_composite
+from protocol.names import OWN_FOLDER, called, is_composite
 from protocol.streams.backup_controls import newest_controls
 from protocol.values import NO_DIGEST, Digest, Record, State
 from storage.offline_disk import OfflineDisk
+from storage.portable.walk import ignore_error, walk
 
 
 def adopt_disk(delivery: Delivery, source: Path, root: Path | None) -> list[str]:
@@ -54,7 +57,21 @@ def adopt_disk(delivery: Delivery, source: Path, root: Path | None) -> list[str]
         troubles.append(f"its manifest is damaged ({disk.manifest.damage}), so recovery may be incomplete")
     if not reader.roots and (not disk.manifest.records or any(row["why"] for row in delivery.rows)):
         troubles.append(f"{root} is not a root; pass that node's root with --root")
+    if plain := _plain_objects(root, reader):
+        troubles.append(
+            f"{counted(len(plain), 'plain object')} not adopted, such as {min(plain)}, because a download has no "
+            "object metadata; adopt the bucket's URL, or store the files with `spore put`"
+        )
     return troubles
+
+
+def _plain_objects(root: Path, reader: Reader) -> set[str]:
+    """Return the files of a downloaded bucket that no stream has. Their records were in the objects' metadata."""
+    if not (root / STREAMS).is_dir() or (root / FILE).is_file():
+        return set()
+    entries = walk(root, ignore_error, enters=lambda path: path != OWN_FOLDER)
+    files = {path for path, found in entries if found.is_file() and not found.name.startswith(".")}
+    return files - {called(record.name) for record in reader.records.values()}
 
 
 class _DiskImport:
