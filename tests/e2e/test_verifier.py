@@ -16,10 +16,12 @@ from tests.support.trees import write
 
 # No events arrive, a file's stamp never changes, and no scan finds a file named `invisible`.
 BROKEN = """
+from node.host import inotify as kernel
 from node.ingest import overwrites
 from node.mirror import inotify
 from node.watch import capture, databases, file_store, rechecks, scan
 
+kernel._decode = lambda _: []
 inotify.Notifications.watch = lambda *_: None
 overwrites.Overwrites.may_have_unreported_write = lambda *_: False
 rechecks.Rechecks.mark_outdated = lambda *_: set()
@@ -83,6 +85,29 @@ def test_safe_drain_and_the_last_report_repair_missed_writes_or_say_no(fleet, br
     assert "invisible: differs" in (broken.data / "agent.log").read_text()
 
 
+def test_new_files_and_commits_in_the_root_are_stored_without_events(fleet, broken, tmp_path):
+    root = broken.data / "files"
+    write(root / "models/first.pt", b"1")
+    (root / "games").mkdir(exist_ok=True)
+    with closing(sqlite3.connect(root / "games/live.db", isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table t as select randomblob(1200000)")
+        assert ask_safe(broken)["safe"]
+        database.execute("insert into t values (1)")
+        assert ask_safe(broken)["safe"]
+        before = (root / "models").stat()
+        write(root / "models/second.pt", b"2")
+        os.utime(root / "models", ns=(before.st_atime_ns, before.st_mtime_ns))
+        database.execute("insert into t values (2)")
+        assert ask_safe(broken)["safe"]
+        broken.agent.kill()
+    for row in fleet.rows("home", "ls"):
+        if row["name"].endswith(("second.pt", "live.db")):
+            fleet.spore("home", "get", row["name"], "-o", str(tmp_path / os.path.basename(row["name"])))
+    assert (tmp_path / "second.pt").read_bytes() == b"2"
+    with closing(sqlite3.connect(tmp_path / "live.db")) as copy:
+        assert copy.execute("select count(*) from t").fetchone() == (3,)
+
+
 def test_a_run_repairs_a_missed_write_or_fails(fleet, broken, tmp_path):
     write(broken.outputs / "result.json", b"1\n")
     script = "echo started; until [ -e $0/../end ]; do sleep 0.05; done; echo 2 > $0/result.json"
@@ -104,13 +129,14 @@ def test_content_that_the_manifest_does_not_know_is_not_safe(fleet, tmp_path):
         root = machine.data / "files"
         for harmless in (f"versions/{digest}.other", f"trash/{digest}", "catalog/x", "staging/keeper/draft-99"):
             write(root / ".spore" / harmless, b"x")
+        write(root / "peers/gone/.DS_Store", b"x")
         assert ask_safe(machine)["safe"]
         unknown = [f".spore/folders/{digest}", f".spore/versions/{digest}", "peers/gone/model.pt"]
         for path in (f"{unknown[0]}/file", *unknown[1:]):
             write(root / path, b"x")
         answer = ask_safe(machine)
         assert [row["name"] for row in answer["lost"]] == unknown
-        assert "spore verify --rebuild" in answer["why"]
+        assert "spore adopt" in answer["why"]
 
 
 @pytest.fixture

@@ -33,8 +33,8 @@ NOT_COMMITTED = Reason(
 UNRECORDED = Reason(Code.NOT_FOUND, "has no recorded version; `spore put` it, or delete it")
 UNKNOWN_CONTENT = Reason(
     Code.NOT_FOUND,
-    "is content that the manifest does not know, and may be the last copy; stop the agent and run "
-    "`spore verify --rebuild` to import it, or delete it",
+    "is content that the manifest does not know, and may be the last copy; `spore adopt ROOT` imports an "
+    "earlier cluster's data; a crash can also leave such a file, which you may move to another machine or delete",
 )
 UNKNOWN_MAX = 20  # are named; they all have the same remedy
 RECHECK_SECONDS = 1.0

@@ -150,7 +150,9 @@ class Comparison:
             written = Written(status.st_mtime_ns, status.st_size)
             entry = self.listing.get(path)
             if stat.S_ISLNK(status.st_mode):
-                is_stored = entry is not None and entry.text == os.readlink(full)
+                is_stored = entry is not None and (
+                    entry.text == os.readlink(full) or (_was_read_again(entry, earlier) and written != earlier)
+                )
             else:
                 with self.reading(path):
                     written, is_stored = self._read(path, status, earlier)
@@ -173,8 +175,7 @@ class Comparison:
         logs_ns = [log.st_mtime_ns for suffix, log in statuses.items() if suffix and log.st_size]
         written = Written(clamp_time_ns(max([status.st_mtime_ns, *logs_ns])), status.st_size)
         for entry in filter(None, map(self.listing.get, (path, path + UNFINISHED))):
-            was_read_again = earlier is not None and entry.mtime_ns >= earlier.mtime_ns
-            if was_read_again and (is_database or written != earlier):
+            if _was_read_again(entry, earlier) and (is_database or written != earlier):
                 return written, True
             if not logs_ns and self._has_content(path, entry):
                 return written, True
@@ -195,6 +196,10 @@ class Comparison:
         if is_worth_noting and not _is_racy(status, began_ns):
             self.hashed[path] = (stamp_of(status), entry.text)
         return True
+
+
+def _was_read_again(entry: Entry, earlier: Written | None) -> bool:
+    return earlier is not None and entry.mtime_ns >= earlier.mtime_ns
 
 
 def _is_racy(status: os.stat_result, read_ns: int) -> bool:

@@ -23,6 +23,7 @@ from storage.portable.walk import ignore_error, walk
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
+BYPRODUCTS = (*SIDECARS, "/.DS_Store")  # programs create these when a user only reads replicas
 SLOW_BYTES_PER_MS = 100_000  # of a read from a network file system
 COMPARED_MAX = 200_000  # about 80 MB; further files are read by every check
 RECORD_MS = 500  # from the end of a read until its record has a timestamp
@@ -47,7 +48,7 @@ def unknown_content(context: AgentContext) -> set[str]:
     if not store.shared:
         for path, status in _files(context, f"{PEERS_FOLDER}/"):
             is_known = context.blobstore.place_at(path) or context.ingestor.live.has_assembled(path, status)
-            if not (is_known or path.endswith(SIDECARS)):
+            if not (is_known or path.endswith(BYPRODUCTS)):
                 unknown.add(path)
     return unknown
 

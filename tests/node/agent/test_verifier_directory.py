@@ -68,3 +68,10 @@ def test_a_comparison_without_time_has_no_result(check):
     check.until = 0
     with pytest.raises(TimeoutError):
         check.differences()
+
+
+@pytest.mark.parametrize("was_read_again", [True, False])
+def test_a_symlink_may_change_again_once_the_watch_has_read_it(check, tmp_path, was_read_again):
+    (tmp_path / "latest").symlink_to("step-3")
+    check.listing.put(Entry("latest", 1, "l", 0o777, 2 if was_read_again else 1, "step-2"))
+    assert bool(check.unrepaired({"latest": directory.Written(2, 6)})) != was_read_again
