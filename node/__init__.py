@@ -5,12 +5,14 @@ Each subpackage imports only from those below it in this table:
 | package | job |
 |---|---|
 | `cli`, `demo` | the `spore` command, one module per subcommand; `spore demo` |
-| `run`, `restore` | `spore run`, the main job; `spore restore` |
+| `run`, `recovery` | `spore run`, the main job; `--store`, which needs no agent |
+| `restore` | `spore restore` |
 | `workflows` | multi-step operations that run in the user's process, such as put, get and adopt |
 | `daemon` | the agent's process: start, signals and exit code |
 | `dashboard` | the web UI of `spore ui` |
 | `api` | the server of the local socket, and its handlers |
 | `agent` | builds the services, executes the core's effects and runs the background tasks |
+| `reader` | finds records and content in roots and downloaded backups |
 | `backup` | backups outside the cluster |
 | `directories` | directory artifacts of many files, stored as snapshots |
 | `watch`, `transfer` | watched directories and multi-host checkpoints; `spore transfer` |

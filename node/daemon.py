@@ -76,7 +76,9 @@ def run(directory: Path, starting: Starting | None = None) -> int:
     try:
         with _lock(directory):
             if restore_modes(directory):
-                logger.warning("keys_exposed: other users could read the keys in %s; they are private now", directory)
+                logger.warning(
+                    "%s: other users could read the keys in %s; they are private now", "keys_exposed", directory
+                )
             identity, fleet = load_node(directory)
             restarts = Restarts.inherited(os.environ)
             starting = starting or Starting(directory)

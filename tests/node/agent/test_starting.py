@@ -71,7 +71,7 @@ def test_phase_and_progress_follow_the_start_up_stage(folder: Path) -> None:
     (folder / "wal").mkdir()
     (folder / "wal" / "1.wal").write_bytes(bytes(10 << 20))
     (folder / "manifest.db").write_bytes(bytes(10 << 20))
-    agent: Any = SimpleNamespace(directory=folder, stage=Stage.NOTHING)
+    agent: Any = SimpleNamespace(directory=folder, stage=Stage.NOTHING, root_hashing=SimpleNamespace(total_bytes=0))
     phases = Phases(agent)
 
     def share(of: str) -> float:

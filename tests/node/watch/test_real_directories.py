@@ -19,6 +19,7 @@ from node.run.restoring.resume import Resumption, _reason_to_wait
 from node.watch import content
 from node.watch.checkpoints import checkpoints_in, newest_checkpoint
 from protocol.errors import Code
+from storage.blobstore.own_links import removing_link
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.error_codes import raises_code
 from tests.support.snapshots import Watched
@@ -65,7 +66,8 @@ def test_the_agents_own_hard_link_costs_no_second_read(watched: Watched, monkeyp
     assert link.samefile(path)
     monkeypatch.setattr(content, "has_content", lambda *_: pytest.fail("the file was read again"))
     watched.snapshot()
-    link.unlink()
+    with removing_link(link):
+        link.unlink()
     assert not watched.snapshot().pending
     assert len(watched.indexes) == 1
 
