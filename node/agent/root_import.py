@@ -18,7 +18,7 @@ from node.reader.store import Reader
 from node.reader.unnamed_records import unnamed_records
 from protocol.clock import HybridClock
 from protocol.effects import Entry, Inline, Report
-from protocol.maintenance.journals import IMPORTED_FACT, Importer, Treatment, in_new_cluster
+from protocol.maintenance.journals import Importer, Treatment, in_new_cluster
 from protocol.names import (
     INDEX_KIND,
     OWN_FOLDER,
@@ -66,7 +66,6 @@ class RootImport:
         if batch or self._keeps_content:
             await manifest.set_fact(REBUILT, "1")
         if batch:
-            await manifest.set_fact(IMPORTED_FACT, str(context.now_ms()))
             await manifest.apply([batch])
             counts = f"{len(batch.rows.records)} records and {len(batch.places)} stored files"
             context.report(Report("info", "root_imported", f"imported {counts} from {self._root}"))

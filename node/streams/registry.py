@@ -16,7 +16,6 @@ from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.holds import held_snapshot
-from protocol.maintenance.journals import IMPORT_GRACE_MS, IMPORTED_FACT
 from protocol.names import PART_KIND, called, is_composite, kind_in
 from protocol.streams import deleting, input_holds, pruning, upkeep
 from protocol.streams.writer import KeepPolicy
@@ -66,8 +65,6 @@ class Streams:
                 await self._purge(run, "it was deleted more than 24 hours ago")
             with suppress(StreamError):
                 await ask_all(self._context, input_holds.review(self._context.core.streams))
-            if self._context.now_ms() < int(self._context.manifest.fact(IMPORTED_FACT) or 0) + IMPORT_GRACE_MS:
-                continue
             streams = set(self._context.core.streams.names())
             async for page in self._context.manifest.queries.all_artifacts(f"{PART_KIND}/*"):
                 streams |= {called(each.record.name) for each in page if is_composite(each.record.name)}

@@ -9,10 +9,6 @@ from protocol.clock import stamp_ms
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Hlc, NodeId, Record, State
 
-IMPORTED_FACT = "imported_ms"
-# After an import, a snapshot may look abandoned only because its other holders are not known or adopted yet.
-IMPORT_GRACE_MS = 7 * 24 * 3600 * 1000
-
 
 class Treatment(Enum):
     IMPORT = auto()

@@ -1,7 +1,7 @@
 """Builds the retirements of a stream's epochs.
 
 A writer retires only its own snapshots and those that it descends from. The snapshots of any other writer stay, except
-those that can never be assembled, which are retired after a grace period together with unreferenced parts.
+unfinished uploads that a durable snapshot has replaced. Missing content alone never retires a snapshot.
 """
 
 from __future__ import annotations
@@ -102,22 +102,17 @@ def retire_foreign(
     staying = {n: index for n, index in indexes.items() if n > continued or index.key in kept}
     below = continued + 1
     if idle_ms(view, epoch) > GRACE_MS and view.is_up_to_date() and not _may_resume(view, epoch, continued):
-        last = _last_in_use(view, stream, epoch)
-        staying = {n: i for n, i in staying.items() if n <= continued or view.is_recoverable(i, n <= last)}
+        staying = {n: i for n, i in staying.items() if n <= continued or not _is_replaced_upload(view, stream, i)}
         below = max(epoch.records) + 1
     sources = (number for number, record in epoch.records.items() if record.digest in spared)
     return _conditional(stream, epoch, below, needed_by(staying, sources), ended=epoch.origin == view.ctx.node)
 
 
-def _last_in_use(view: StreamView, stream: str, epoch: Epoch) -> int:
-    """Return the number of the epoch's index from which the newest available snapshot descends, or else its last one.
-
-    No node knows what another node's backup has, but a stream that has gone on without the later indexes needs none.
-    """
-    newest = next(filter(view.is_available, view.snapshots(stream)), None)
-    epochs, last = view.epochs(stream), max(epoch.records)
-    current = epochs.get(position_of(newest.name).epoch) if newest else None
-    return ancestors(epochs, current.after).get(epoch.name, last) if current else last
+def _is_replaced_upload(view: StreamView, stream: str, index: Record) -> bool:
+    """Whether a snapshot was never stored, cannot be completed, and has a durable successor."""
+    if view.was_stored(index) or view.is_recoverable(index):
+        return False
+    return any(view.is_durable(other) for other in view.snapshots(stream) if other.order > index.order)
 
 
 def _may_resume(view: StreamView, epoch: Epoch, continued: int) -> bool:

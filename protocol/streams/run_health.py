@@ -27,7 +27,7 @@ BLOCKED_MS = 30_000  # until an obstacle counts that the writer has not reported
 SLOW_MS = 60_000  # a save may wait this long although the next one exists, because little is lost with it
 UPLOAD_MS_MAX = 3_600_000  # no change should wait longer, however rarely the run saves
 STALL_MS_MIN, STALL_INTERVALS = 600_000, 3  # an evaluation may delay a save
-RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for as long as its incomplete snapshots are kept
+RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for this long
 LOST_COPIES = Reason(Code.UNDER_REPLICATED, "a node that stores it is down; see `spore risk --cluster`")
 
 

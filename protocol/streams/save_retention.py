@@ -145,7 +145,9 @@ def _surplus(view: StreamView, saves: Sequence[Save]) -> Iterator[tuple[Save, st
     whole = [save for save in saves if save.is_whole]
     keep_last, on_disk = (whole[0].terms.keep_last, whole[0].terms.on_disk) if whole else (0, "")
     durable = list(islice((save for save in whole if view.has_copies(save.records)), max(1, keep_last)))
-    kept = {save.key for save in (*durable, *_unfinished(view, whole, durable))}
+    # A save whose copies are damaged or on an absent disk stays for as long as it would with them.
+    once_durable = islice((save for save in whole if _were_replicated(view, save.records)), keep_last)
+    kept = {save.key for save in (*durable, *once_durable, *_unfinished(view, whole, durable))}
     kind = view.ctx.kind(saves[0].name)
     versions, newer_whole = Counter[str](), 0
     for save in saves:

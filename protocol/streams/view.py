@@ -206,10 +206,10 @@ class StreamView:
             return True
         return bool(logging_origins(self.ctx, self.members, digest))
 
-    def is_recoverable(self, index: Record, from_backups: bool = True) -> bool:
+    def is_recoverable(self, index: Record) -> bool:
         """Whether a snapshot could be assembled if every persistent node came back, or a backup may have it."""
-        records, has_backups = self.whole(index), from_backups and self.has_backups()
-        return records is not None and (has_backups or all(self.backlog.may_return(r.digest) for r in records))
+        records = self.whole(index)
+        return records is not None and (self.has_backups() or all(self.backlog.may_return(r.digest) for r in records))
 
     def has_backups(self) -> bool:
         """Whether any node has a backup target."""

@@ -233,6 +233,17 @@ def test_retention_keeps_whole_saves_across_attempts():
     assert len(history.bench.catalog.below("spore-part", 100)) == 6
 
 
+def test_saves_on_an_absent_disk_are_not_displaced_by_saves_without_copies():
+    history = History(3)
+    for step in range(1, 7):
+        history.add(f"step-{step}", copies=())
+    stored = [10 * count + offset for count in (1, 2, 3) for offset in range(4)]
+    for node in ("gamma", "delta"):
+        history.bench.has(*(holding(node, n)._replace(seq=(NOW + 100) << 16, present=False) for n in stored))
+    history.bench.tick()
+    assert history.pruned()[-3:] == ["step-3", "step-2", "step-1"]
+
+
 def commit(bench, job, step, number, saved_ms):
     """Commit a share without files on the bench's node, and return its index."""
     writer = ShareWriter(bench.core.streams, f"{RUN}/{step}", job, "1")

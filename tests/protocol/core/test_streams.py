@@ -564,14 +564,14 @@ def test_unreferenced_parts_of_a_lost_ephemeral_writer_are_retired_after_the_gra
     bench.tick(pruning.GRACE_MS + 1_000)
     bench.compares("gamma", "delta")
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM))
-    assert alpha.contents() == [1, 101]
+    assert alpha.contents() == [1, 101, 102]  # no durable snapshot replaces the unfinished one
 
 
 @pytest.mark.parametrize(
     "state", ["has no session", "agrees with one peer", "lacks a row", "is receiving rows", "met a larger peer"]
 )
-def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
-    bench = Bench().has(replace(their_index(3, 102, "0 2"), origin="alpha")).boot()  # from its WAL, after a rejoin
+def test_a_node_that_may_lack_rows_takes_no_old_part_for_unreferenced(state):
+    bench = Bench().has(replace(their_part(2, 102), origin="alpha")).boot()  # from its WAL, after a rejoin
     if state != "has no session":
         bench.connect("gamma", "delta")
     bench.tick(pruning.GRACE_MS + 1_000)
@@ -595,19 +595,23 @@ def test_a_node_that_may_lack_rows_takes_no_old_snapshot_for_incomplete(state):
     assert alpha.contents() == [102]
 
 
-def test_a_backup_keeps_an_incomplete_snapshot_only_until_the_stream_has_gone_on():
-    routing = Routing(allowed_external_storage=(ExternalStorage("s3://bucket", "", "live"),))
-    bench = Bench(of=fleet(routing=routing)).boot().connect("gamma", "delta")
+@pytest.mark.parametrize("part", ["never arrived", "was damaged", "may be in a backup"])
+def test_an_incomplete_snapshot_expires_only_if_it_was_never_stored_and_has_a_durable_successor(part):
+    backups = (ExternalStorage("s3://bucket", "", "live"),) if part == "may be in a backup" else ()
+    bench = Bench(of=fleet(routing=Routing(allowed_external_storage=backups))).boot().connect("gamma", "delta")
     records = [replace(r, origin="spot-1") for r in (their_index(1, 101, "0"), their_index(3, 102, "0 2"))]
     records += [replace(their_part(number, content), origin="spot-1") for number, content in ((0, 1), (2, 2))]
     bench.told("gamma", *records, *(holding(node, n) for node in ("gamma", "delta") for n in (1, 101, 102)))
+    if part == "was damaged":
+        bench.told("gamma", holding("gamma", 2)._replace(seq=records[-1].hlc + 1, present=False))
     alpha = Writing(bench, records[0])
     bench.tick(pruning.GRACE_MS + 1_000)
     bench.compares("gamma", "delta")
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
-    alpha.commit(103, 1)
+    alpha.save(103, 3)
     alpha.apply(pruning.collect_abandoned(alpha.view, STREAM, alpha.writer.epoch))
-    assert [index.size - 1_000 for index in alpha.view.snapshots(STREAM)] == [103, 101]
+    left = [index.size - 1_000 for index in alpha.view.snapshots(STREAM)]
+    assert left == ([103, 101] if part == "never arrived" else [103, 102, 101])
 
 
 def test_after_a_deletion_the_writer_starts_a_new_epoch():
