@@ -20,6 +20,7 @@ from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
+from node.agent.leftovers import Leftovers
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
 from node.agent.root_import import RootImport
@@ -253,12 +254,22 @@ class Agent(AgentContext):
             on_recognised=self._recognised_from_thread,
         )
         self.stage = Stage.BLOBSTORE
+        written = self.catalog.covered()
         await revalidate_copied_root(self, self.root_hashing)
         is_founder = self._is_issuer and not membership.has_joined
         await RootImport(self, self.catalog, self.root_hashing, self._recovered).run(is_founder)
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_replaced_versions(self)
-        freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())
+        await self._clean_up(written if self._recovered_all else [])
+
+    async def _clean_up(self, journals: list[str]) -> None:
+        """Remove what a crash has left. Without `journals`, the manifest and the WAL may not know all of the root."""
+        knows_root = bool(journals) and not self.manifest.fact(REBUILT)
+        freed = await self.in_thread(self.blobstore.sweep, True, knows_root)
+        logged = {entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline)}
+        leftovers = Leftovers(self)
+        await self.in_thread(leftovers.resolve, journals, logged)
+        self.blobstore.trees.places.on_private = leftovers.note_arrival
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of leftover partial transfers were deleted"))
 
@@ -301,16 +312,6 @@ class Agent(AgentContext):
             entries.append(entry)
         self._recovered_all = not unreadable and not self.wal.damaged()
         return tuple(entries)
-
-    def _paths_to_keep(self) -> frozenset[str] | None:
-        """Return the files of recovered WAL entries, which the staging cleanup must keep.
-
-        Returns None (keep all private files) if part of the WAL was unreadable or the manifest was rebuilt: then a file
-        that nothing refers to may still be needed.
-        """
-        if not self._recovered_all or self.manifest.fact(REBUILT):
-            return None
-        return frozenset(entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline))
 
     def _make_context(self) -> None:
         self.core = NodeCore(

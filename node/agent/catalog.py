@@ -70,6 +70,10 @@ class CatalogKeeper:
             else:
                 self._uncovered.append(name)
 
+    def covered(self) -> list[str]:
+        """Return the journals whose rows the manifest has, or has had. Another root than before has none."""
+        return sorted(self._covered)
+
     def uncovered(self) -> list[str]:
         """Return the journals that may describe content which the manifest lacks, including those of root peers."""
         return self._uncovered
@@ -170,6 +174,7 @@ class CatalogKeeper:
         replaced = self._covered - {name}
         await self._in_thread(self._delete, replaced)
         self._covered -= replaced
+        await manifest.set_fact(CATALOG, name)  # a copy of a replaced journal is imported if it returns
 
     async def _pages(self) -> AsyncIterator[list[str]]:
         manifest = self._context.manifest

@@ -80,7 +80,7 @@ class InventoryTask:
             ingestor.spawn(self._withdraw_if_removed([place for _, place in batch]))
             count += len(batch)
         if manifest.boot == 1 and self._inventory.unknown_private and not manifest.fact(REBUILT):
-            await manifest.set_fact(REBUILT, "1")  # the manifest was deleted: the next start must keep private files
+            await manifest.set_fact(REBUILT, "1")  # the manifest was deleted: the next start must keep listings
         if count:
             ingestor.report(Report("info", "copies_found", f"found {count} copies that the manifest did not list"))
         return count

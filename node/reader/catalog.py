@@ -61,7 +61,7 @@ class Journal:
     last_hlc: Hlc = 0  # the writer's manifest had it at the last append
     records: dict[RecordKey, Record] = field(default_factory=dict)
     files: dict[str, Digest] = field(default_factory=dict)  # by path below the root
-    _serials: dict[RecordKey | str, int] = field(default_factory=dict)
+    serials: dict[RecordKey | str, int] = field(default_factory=dict)  # also of dropped records and forgotten paths
     _valid_at: dict[int, bool] = field(default_factory=dict)  # whether any copy has a valid line at an offset
 
     @property
@@ -105,9 +105,9 @@ class Journal:
             self.last_hlc = max(self.last_hlc, int(last_hlc))
 
     def _set(self, table: dict[Any, Any], key: RecordKey | str, value: object, serial: int) -> None:
-        if serial < self._serials.get(key, 0):
+        if serial < self.serials.get(key, 0):
             return
-        self._serials[key] = serial
+        self.serials[key] = serial
         if value is None:
             table.pop(key, None)
         else:

@@ -521,24 +521,17 @@ class BlobStore:
         """Durably remove unmodified files, moving `dropped` versions to the trash. Return why any file was kept."""
         return self._removal.unlink(places, dropped, borrowed)
 
-    def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
-        """Delete stale staging files and claims and, at startup, crash leftovers. Return the bytes freed.
-
-        `keep` has the paths that pending WAL entries refer to. While it is None, no copy that the manifest lacks is
-        deleted.
-        """
+    def sweep(self, starting: bool = True, tidies_listings: bool = False) -> int:
+        """Delete stale staging files and claims and, at startup, temp files. Return the bytes freed."""
         now_seconds = time.time()
         self.trash.reload()
         freed_bytes = self._staging.sweep(now_seconds, starting)
         freed_bytes += self._staging.trim(self._staging_bytes_max, now_seconds)
         with storage_errors("delete old lock files in .spore/claims"):
             Claims(self.store, self._files).sweep(now_seconds)
-        if starting and keep is not None:
-            with storage_errors("delete orphaned files in .spore/versions"):
-                freed_bytes += self._private.sweep(now_seconds, keep)
         if starting:
             with storage_errors("delete leftover directories in .spore/folders"):
-                self.trees.sweep(keep)
+                self.trees.sweep(tidies_listings)
         self.trees.forget_opened()
         return freed_bytes + self._removal.unlink_again()
 

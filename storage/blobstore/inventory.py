@@ -38,7 +38,7 @@ from storage.errors import StoreError
 from storage.files import opened
 from storage.portable.no_follow import FILE_FLAGS
 
-UNRECORDED_SECONDS = 24 * 3600  # a link or marker without a record is kept this long: its record may still arrive
+UNRECORDED_SECONDS = 24 * 3600  # a marker without a record is kept this long: its record may still arrive
 HASHED_MAX = 50_000  # files whose digest or mismatch is remembered, so that the next pass does not hash them again
 _LINK_NAME = re.compile(r"([0-9a-f]{32})(-[0-9a-f]+)?(\..+)?")
 _DIGEST = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
@@ -91,7 +91,7 @@ class Inventory:
                     yield from self._private(folder, entry, keep_unrecorded)
         while self._unattached:
             with suppress(OSError, StoreError):
-                yield from self._orphaned_link(self.links.folder / self._unattached.pop(), keep_unrecorded)
+                yield from self._orphaned_link(self.links.folder / self._unattached.pop())
 
     def _walk(self, top: str, prefixes: list[str]) -> Iterator[Copy]:
         """Yield unindexed copies below `top`. A file's artifact name is one of `prefixes` plus its relative path."""
@@ -187,7 +187,7 @@ class Inventory:
         if record is not None and (place := self._verify(path, digest, record.size)) is not None:
             yield record, place
 
-    def _orphaned_link(self, link: Path, keep_unrecorded: bool) -> Iterator[Copy]:
+    def _orphaned_link(self, link: Path) -> Iterator[Copy]:
         """Recover a replica from its protective hard link, if a user deleted it while the manifest lacked it."""
         parsed = _LINK_NAME.fullmatch(link.name)
         if parsed is None or (parsed[3] or "") != self.links.suffix:
@@ -201,8 +201,6 @@ class Inventory:
         record = self._record_of(expected.digest, is_tree)
         if record is None:
             self.unknown += 1
-            if not keep_unrecorded and _is_old(link):
-                self.links.discard(link)
         elif any(path_key(place.path) == key for place in self.trees.places.of(record.digest)):
             if is_replaced:
                 self.links.discard(link)

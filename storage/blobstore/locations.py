@@ -62,6 +62,7 @@ class Places:
         self.derived: dict[str, Place] = {}  # directories that were assembled from snapshots; none counts as a copy
         self.prove: Callable[[Place], Place | None] = _nothing  # hashes a file whose stat changed (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
+        self.on_private: Callable[[str], None] = _nothing  # gets each uncommitted path in `.spore/`
 
     def of(self, digest: Digest) -> tuple[Place, ...]:
         """Return a digest's locations, committed ones first. An uncommitted entry overrides a committed one."""
@@ -104,6 +105,8 @@ class Places:
 
     def remember(self, place: Place) -> Place | None:
         """Record an uncommitted location. Return the uncommitted location that it replaces, if any."""
+        if place.private:
+            self.on_private(place.path)
         with self._lock:
             before = self._recent.get(place.path)
             self._drop(place.path)

@@ -14,7 +14,7 @@ import errno
 import re
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -41,7 +41,6 @@ from storage.portable.no_follow import FILE_FLAGS
 PIN_SECONDS_MAX = 600.0  # a put finishes in seconds; a forgotten pin expires after this time
 UNSHARED_MAX = 4_096  # the copies of earlier puts are copied when they are published
 
-ORPHAN_SECONDS = 600.0  # a newer file may not be committed to the manifest yet
 _VERSION_NAME = re.compile(r"[0-9a-f]{64}")
 
 # Errors that mean that a hard link is impossible: unsupported, too many links, or another user's file.
@@ -185,18 +184,6 @@ class PrivateFiles:
         status = entry_status(self._files, self._store.root / place.path)
         return status is not None and same_file(place, signature_of(status))
 
-    def sweep(self, now_seconds: float, keep: Collection[str]) -> int:
-        """Delete old private copies that neither the manifest nor `keep` lists. Return the bytes freed.
-
-        Nothing is deleted if the manifest lists none of them, because it may have just been rebuilt. In a shared store,
-        other nodes' copies have other suffixes and are ignored.
-        """
-        ours = self._ours()
-        orphans = self._orphans(ours)
-        if len(orphans) == len(ours):
-            return 0
-        return sum(self._remove_orphan(path, now_seconds) for path in orphans if path not in keep)
-
     def _ours(self) -> list[str]:
         return [path for path in map(self._own_path, self._files.listdir(self._store.versions)) if path]
 
@@ -208,19 +195,6 @@ class PrivateFiles:
         found = _VERSION_NAME.match(name)
         path = self._store.private_path(bytes.fromhex(found.group())) if found else ""
         return path if path.endswith(f"/{name}") else ""
-
-    def _remove_orphan(self, path: str, now_seconds: float) -> int:
-        with self.removing(path) as free:
-            status = entry_status(self._files, self._store.root / path)
-            if not free or status is None or self._places.at(path) is not None:
-                return 0
-            digest = bytes.fromhex(path.rpartition("/")[2][:64])
-            if self._places.is_recorded(digest) and not self._places.of(digest):
-                return 0  # our only copy of a known version: the inventory records it
-            if now_seconds - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS:  # ctime is when it was linked
-                return 0
-            self._files.unlink(self._store.root / path)
-            return status.st_size if status.st_nlink == 1 else 0
 
     @contextmanager
     def removing(self, path: str) -> Iterator[bool]:

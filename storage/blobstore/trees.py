@@ -16,7 +16,7 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +38,7 @@ from storage.files import FileLayer, write_synced
 
 OPENED_MAX = 2  # cached listings; one with 100,000 files takes 20 MB
 OPENED_SECONDS = 10.0  # requests for the ranges of one artifact arrive in quick succession
-ORPHAN_SECONDS = 600.0  # a newer directory may not be committed to the manifest yet
+LISTING_SECONDS = 600.0  # a root peer may not have committed the directory of a newer listing yet
 _DIGEST = re.compile(r"[0-9a-f]{64}(?![0-9a-f])")
 
 
@@ -294,33 +294,23 @@ class Trees:
         except OSError:
             return False
 
-    def sweep(self, keep: Collection[str] | None) -> None:
-        """At startup, delete temp directories and, if `keep` has the WAL's paths, orphaned directories and listings.
-
-        Orphans are kept if the manifest lists none of the directories, because it may have just been rebuilt.
-        """
+    def sweep(self, tidies_listings: bool) -> None:
+        """At startup, delete temp directories, and optionally the old listings that describe nothing stored here."""
         names = self._names()
+        stored = {name[:64] for name in names if not name.endswith(".json")}
         for name in names:
-            if name.startswith(f"draft-{self.store.node}-"):
+            is_unused = tidies_listings and name[:64] not in stored and self._is_stale_listing(name)
+            if is_unused or name.startswith(f"draft-{self.store.node}-"):
                 self._clear(name)
-        ours = [name for name in names if _DIGEST.match(name) and not name.endswith(".json") and self._is_ours(name)]
-        orphans = [name for name in ours if self.places.at(self._path(name)) is None]
-        if keep is not None and len(orphans) < len(ours):
-            listings = [n for n in names if n.endswith(".json") and not self._needs_listing(bytes.fromhex(n[:64]))]
-            for name in [*orphans, *listings]:
-                status = entry_status(self.files, self.folder / name)
-                fresh = status and time.time() - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS
-                if not fresh and self._path(name) not in keep:
-                    self._clear(name)
+
+    def _is_stale_listing(self, name: str) -> bool:
+        status = entry_status(self.files, self.folder / name) if _DIGEST.match(name) else None
+        is_old = status is not None and time.time() - status.st_ctime > LISTING_SECONDS
+        return is_old and not self._needs_listing(bytes.fromhex(name[:64]))
 
     def _needs_listing(self, digest: Digest) -> bool:
         """Return whether a version is stored or known. Its listing is used to recognize partly deleted copies."""
         return bool(self.places.of(digest)) or self.places.is_recorded(digest)
-
-    def _is_ours(self, name: str) -> bool:
-        """Return whether this node created a directory in `.spore/folders/`, judging by the name's suffix."""
-        digest = bytes.fromhex(name[:64])
-        return self.private_path(digest).endswith(f"/{name}/") or f"+{self.store.node}+" in name
 
     def _clear(self, name: str) -> None:
         path = self.folder / name

@@ -20,7 +20,7 @@ from storage.mounts import network_file_system
 MODE = 0o600
 SIDECARS = ("-shm", "-wal")  # moved in this order, before the database: a new file must never find an old log
 REBUILD = "stop the agent and run `spore verify --rebuild`"
-REBUILT = "rebuilt"  # a fact: the manifest may lack private copies, so none may be deleted as an orphan
+REBUILT = "rebuilt"  # a fact: the manifest may lack records, so unexplained listings and markers stay
 SALVAGE = "salvage"  # a fact: the names of the files that `rebuild` has set aside since the last start
 CATALOG = "catalog"  # a fact: the names of the root's journals that have nothing which this manifest lacks
 STAMP_MAX = (1 << 63) - 1  # SQLite's largest integer; a larger salvaged value is corrupt

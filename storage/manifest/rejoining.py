@@ -46,6 +46,6 @@ def forget_cluster(path: Path, node: str) -> int:
         connection.execute(_FORGET_SCAN)
         connection.execute("DELETE FROM facts WHERE key IN (?, ?)", (CATALOG, SALVAGE))
         connection.execute(_RENAME, (node,))
-        connection.execute(SET_FACT, (REBUILT, "1"))  # private copies without rows must not be deleted as orphans
+        connection.execute(SET_FACT, (REBUILT, "1"))
         connection.execute("COMMIT")
     return known

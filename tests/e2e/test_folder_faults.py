@@ -77,7 +77,7 @@ def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_intact(
         after = Bench(folder, manifest=receiver.manifest)
         for place in after.blobstore.unrecorded():
             after.manifest.places[place.path] = place
-        after.blobstore.sweep(keep=frozenset())
+        after.blobstore.sweep(tidies_listings=True)
         there = read_folder(after.root / PATH)
         assert there in (CHECKPOINT, CHECKPOINT | {"model.safetensors": b"new"}), left
         assert after.read(old.digest) is not None, left

@@ -273,7 +273,7 @@ def test_a_subfolder_that_vanishes_while_a_folder_is_read_is_not_in_it(
 def test_the_remains_of_a_version_are_recognized_while_its_record_exists(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trees, "ORPHAN_SECONDS", -1)
+    monkeypatch.setattr(trees, "LISTING_SECONDS", -1)
     write_folder(origin.root / PATH)
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(record, PATH)
@@ -284,7 +284,7 @@ def test_the_remains_of_a_version_are_recognized_while_its_record_exists(
     for known in (True, False):
         receiver.manifest.recorded = {record.digest} if known else set()
         again = Bench(receiver.root.parent, manifest=receiver.manifest)
-        again.blobstore.sweep(keep=())
+        again.blobstore.sweep(tidies_listings=True)
         assert again.blobstore.trees.is_rest_of(record.digest, read_tree(receiver.root / PATH)) == known
 
 

@@ -223,6 +223,6 @@ def test_a_version_displaced_just_before_a_crash_is_found_by_the_next_start(tmp_
     (found,) = after.blobstore.unrecorded()
     assert (found.digest, found.private) == (old.digest, True)
     assert (after.root / found.path).read_bytes() == OLD
-    assert after.blobstore.sweep(True, ()) == 0
+    assert after.blobstore.sweep(True, True) == 0
     after.manifest.places[found.path] = found
     assert Bench(tmp_path, manifest=after.manifest).blobstore.unrecorded() == ()

@@ -76,7 +76,7 @@ def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Pla
     inventory = Inventory(
         blobstore.trees, blobstore.revalidator.links, Records(*records), lambda _: watched, lambda _: None
     )
-    return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=True)}
+    return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=False)}
 
 
 def restored(tmp_path: Path, bench: Bench) -> Holder:
@@ -233,6 +233,16 @@ def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_p
     assert scan(bench, *records) == scan(bench, *records) == {}
     assert (bench.root / "x.pth").stat().st_nlink == 2
     assert len(bench.links()) == 4
+
+
+def test_the_inventory_keeps_an_old_link_whose_content_no_record_names(tmp_path: Path, monkeypatch) -> None:
+    before = Holder(tmp_path)
+    before.replica(b"the last copy", "x.pth", "model/x.pth")
+    (before.root / "x.pth").unlink()
+    monkeypatch.setattr("storage.blobstore.inventory.UNRECORDED_SECONDS", -1)
+    bench = Holder(tmp_path)
+    assert scan(bench) == {}
+    assert len(bench.links()) == 1
 
 
 def test_the_inventory_ignores_other_content_and_claims_no_file_of_a_user(tmp_path: Path) -> None:

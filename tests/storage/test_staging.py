@@ -370,41 +370,14 @@ def _private(bench: Bench, content: bytes) -> tuple[Record, Path]:
     return record, bench.root / place.path
 
 
-def test_the_startup_sweep_removes_old_orphaned_private_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(tmp_path, shared=True)
-    (_, named), (_, pending), (_, orphan) = (_private(bench, some_bytes(100, seed)) for seed in range(3))
-    names = {path: str(path.relative_to(bench.root)) for path in (named, pending, orphan)}
-    foreign = [orphan.with_suffix(".there"), orphan.with_suffix(".x.here"), orphan.with_suffix(""), orphan.parent / "x"]
-    for path in foreign:
-        path.write_bytes(b"of another member, or of nobody we know")
-    places = {names[named]: bench.manifest.places[names[named]]}
-
-    def next_life(manifest: Manifest) -> Bench:
-        return Bench(tmp_path, shared=True, manifest=manifest)
-
-    keep = {names[pending]}
-    assert next_life(Manifest(places)).blobstore.sweep(keep=keep) == 0, "it is too young"
-    monkeypatch.setattr("storage.blobstore.private.ORPHAN_SECONDS", 0.0)
-    assert next_life(Manifest()).blobstore.sweep(keep=keep) == 0, "the manifest was rebuilt and proves nothing"
-    assert next_life(Manifest(places)).blobstore.sweep() == 0, "what the log still needs is not known"
-    assert next_life(Manifest(places)).blobstore.sweep(starting=False, keep=keep) == 0, (
-        "only the last life's are orphans"
-    )
-    assert orphan.exists()
-
-    assert next_life(Manifest(places)).blobstore.sweep(keep=keep) == 100
-    assert sorted(path.name for path in bench.store.versions.iterdir()) == sorted(
-        path.name for path in (named, pending, *foreign)
-    )
-
-
-def test_a_pinned_private_copy_is_not_an_orphan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("storage.blobstore.private.ORPHAN_SECONDS", 0.0)
+def test_the_startup_sweep_keeps_old_private_copies_that_the_manifest_lacks(tmp_path: Path, monkeypatch) -> None:
     bench = Bench(tmp_path)
-    _private(bench, BIG[:100])
-    digest = bench.blobstore.accept_bytes(BIG).digest
-    assert bench.blobstore.sweep(keep=()) == 0
-    assert bench.read(digest) == BIG
+    _private(bench, some_bytes(100, 0))
+    earlier = Manifest(dict(bench.manifest.places))
+    _, unknown = _private(bench, some_bytes(100, 1))
+    monkeypatch.setattr("time.time", lambda: 1e10)
+    Bench(tmp_path, manifest=earlier).blobstore.sweep(True, True)
+    assert unknown.exists()
 
 
 @pytest.mark.parametrize("content", [b"small", BIG], ids=["small", "large"])

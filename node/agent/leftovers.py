@@ -1,0 +1,91 @@
+"""At the start, removes the private files that a crash has left without a location, and reports all other such files.
+
+A file is a leftover only if this manifest has handled it. Either its journal names the file, so the crash came just
+before the unlink, or `DIR/arrivals` does, so it came just before the commit. Any other file may be the last copy.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from node.reader.catalog import read_journal
+from protocol.effects import Report
+from protocol.names import PRIVATE_FOLDERS, is_folder_path, is_held, private_facts
+from protocol.values import Digest, Place
+from storage.archive.tree import read_tree
+from storage.blobstore.safe_paths import place_of, signature_of
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+
+ARRIVALS = "arrivals"
+ARRIVALS_BYTES_MAX = 1 << 20  # 12,000 paths; only those of the last seconds matter
+
+
+class Leftovers:
+    """The methods block."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._arrivals = context.directory / ARRIVALS
+
+    def note_arrival(self, path: str) -> None:
+        """Note a private file whose location is not committed yet. A note that is lost only keeps the file."""
+        with suppress(OSError), self._arrivals.open("a") as file:
+            if file.tell() > ARRIVALS_BYTES_MAX:
+                file.truncate(0)
+            file.write(f"{path}\n")
+
+    def resolve(self, journals: Collection[str], logged: Collection[str]) -> None:
+        """`journals` are those that this manifest has written into this root, and `logged` are the paths in the WAL."""
+        context = self._context
+        unplaced = {path: digest for path, digest in self._unplaced() if path not in logged}
+        handled = self._handled(journals) if unplaced and journals else ()
+        unknown = 0
+        for path, digest in unplaced.items():
+            is_recorded = context.manifest.thread_catalog.sharers(digest)
+            if is_recorded and not context.blobstore.trees.places.of(digest):
+                continue  # the inventory records it
+            if path in handled:
+                with suppress(OSError):
+                    context.blobstore.unlink([self._place(path, digest)])
+            elif not (is_recorded or is_held(path)):
+                unknown += 1
+        with suppress(OSError):
+            self._arrivals.unlink()
+        if unknown:
+            message = (
+                f"the root has {unknown} stored files that the manifest does not know; they are kept, and "
+                f"`spore adopt {context.store.root}` imports their snapshots"
+            )
+            context.report_from_thread(Report("warning", "root_not_imported", message))
+
+    def _unplaced(self) -> Iterator[tuple[str, Digest]]:
+        """Yield this node's private files that have no location."""
+        store = self._context.store
+        owners = (store.node,) if store.shared else (store.node, "")
+        for folder in PRIVATE_FOLDERS:
+            with suppress(OSError), os.scandir(store.root / folder) as entries:
+                for entry in entries:
+                    facts = private_facts(entry.name)
+                    path = f"{folder}/{entry.name}" + "/" * entry.is_dir(follow_symlinks=False)
+                    if facts and facts[1] in owners and not self._context.blobstore.place_at(path):
+                        yield path, facts[0]
+
+    def _handled(self, journals: Collection[str]) -> set[object]:
+        paths: set[object] = set()
+        for name in journals:
+            journal, _ = read_journal(self._context.store.root, name)
+            paths.update(journal.serials)
+        with suppress(OSError):
+            paths.update(self._arrivals.read_text(errors="replace").splitlines())
+        return paths
+
+    def _place(self, path: str, digest: Digest) -> Place:
+        file = self._context.store.root / path
+        if is_folder_path(path):
+            return self._context.blobstore.trees.place_at(path, digest, 0, read_tree(file))
+        return place_of(path, digest, signature_of(file.lstat()))

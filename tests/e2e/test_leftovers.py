@@ -1,0 +1,37 @@
+"""A starting agent removes what its own crash has left in the root, and keeps all other unknown content."""
+
+import os
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from node.agent.leftovers import ARRIVALS
+from tests.support.agents import GENEROUS_SECONDS, logged, running
+from tests.support.trees import write
+
+
+@pytest.mark.parametrize("crash", ["before the unlink", "before the commit"])
+def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, crash):
+    write(tmp_path / "notes/plan", os.urandom(200_000))
+    with running({"home": {}, "gpu": {"excluded": True}}) as fleet:
+        home = fleet.nodes["home"]
+        fleet.spore("gpu", "watch", str(tmp_path / "notes"), "--name", "notes")
+        assert fleet.ask("gpu", "snapshot", name="notes", timeout_seconds=GENEROUS_SECONDS)["durable"]
+        fleet.kill("gpu")
+        fleet.terminate("home")
+        leftover = max(home.root.glob(".spore/versions/*"), key=os.path.getsize)
+        unknown = leftover.with_name("a" * 64)
+        unknown.write_bytes(b"from another disk")
+        with closing(sqlite3.connect(home.folder / "manifest.db")) as manifest, manifest:
+            manifest.execute("DELETE FROM places WHERE digest = ?", [bytes.fromhex(leftover.name)])
+            manifest.execute("DELETE FROM records WHERE digest = ?", [bytes.fromhex(leftover.name)])
+        if crash == "before the unlink":
+            (home.folder / ARRIVALS).unlink()
+        else:
+            for journal in home.root.glob(".spore/catalog/*"):
+                lines = journal.read_text().splitlines(keepends=True)
+                journal.write_text("".join(line for line in lines if leftover.name not in line))
+        fleet.start("home")
+        logged(fleet, "home", "root_not_imported", "has 1 stored files")
+        assert (leftover.exists(), unknown.exists()) == (False, True)
