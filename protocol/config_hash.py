@@ -25,6 +25,7 @@ _LATER_OF_ROUTING: Mapping[str, object] = {
     "workspace": "workspace",
     "allowed_paths": (),
     "egress_prices": (),
+    "trash_percent": 10.0,
 }
 _LATER_OF_HOSTS: Mapping[str, object] = {"egress_price": None}
 _LATER_OF_STORAGES: Mapping[str, object] = {

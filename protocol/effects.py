@@ -260,7 +260,7 @@ class Publish:
 class Unlink:
     """Delete these files, each only if its stat is unchanged: a modified file belongs to the user.
 
-    `trash` names the deleted, expired or superseded versions in these files, which are moved to the trash. It is empty
+    `trash` names the dropped versions and parts in these files, which the collector keeps in the trash. It is empty
     for surplus replicas and spooled copies. `replicas` lists the digests that stop counting against `max_bytes`. With
     `why`, the manifest still lists the files, and the driver posts `Withdrawn` with that reason for each deleted one.
     `borrowed` lists a root peer's files of those versions. They stay, and are copied if the trash gets no other file.

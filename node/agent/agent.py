@@ -138,6 +138,7 @@ class Agent(AgentContext):
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
         periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
+        self.committer.prepare = self.executor.record_retired
         self.committer.describe = self.catalog.describe
         self.spawn(self.persist(self.catalog.write_catalog), permanent="periodic: write_catalog")
         self.spawn(self.committer.run(), permanent="the group committer")
@@ -244,6 +245,7 @@ class Agent(AgentContext):
                 catalog.chunk_lists,
                 lambda digest: bool(catalog.sharers(digest)),
                 catalog.numbered_near,
+                catalog,
             ),
             files=files,
             copy_max_bytes=routing.copy_max_bytes,

@@ -10,6 +10,7 @@ import asyncio
 import time
 from array import array
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -19,10 +20,11 @@ from node.agent.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
 from protocol import effects as f
 from protocol import events as e
+from protocol.collector.admission import dropped_numbers
 from protocol.effects import Report
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
-from protocol.values import Digest, NodeId, Rows
+from protocol.values import Batch, Digest, NodeId, Rows
 from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
 
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 PAGES_WAITING_MAX = 4_096  # fingerprint pages of 16 kB, eight million rows; dropped pages are compared later
+RECORD_SECONDS_MAX = 1.0  # that a commit waits for the trash
 REST_SECONDS_MAX = 0.5  # between two pages of a scan; a page takes about 10 ms
 REASON_CHARS_MAX = 400  # of an error sent to a peer; the wire format bounds the length
 
@@ -44,7 +47,9 @@ class EffectExecutor:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the blob store's number
         self._reservation = 0
+        self._recording: set[asyncio.Task[None]] = set()  # each writes retired snapshots to the trash
         self._streaming: set[NodeId] = set()
+        self._lookup_thread = ThreadPoolExecutor(1, thread_name_prefix="retiring")  # the others may hang on the root
         self._pages_waiting = 0
         self._rest_seconds = 0.0  # before the next page of a scan
         self._comparisons: WeakValueDictionary[NodeId, asyncio.Lock] = WeakValueDictionary()
@@ -191,7 +196,26 @@ class EffectExecutor:
         self.context.held_bytes = max(0, self.context.held_bytes - counted_bytes)
         await self.context.in_thread(self.context.space.counted, recent)
 
+    async def record_retired(self, batches: list[Batch]) -> None:
+        """Record snapshots in the trash before these batches drop their rows. A hung root delays one commit briefly."""
+        trash = self.context.blobstore.trash
+        catalog = self.context.manifest.thread_catalog
+        snapshots = []
+        for epoch, numbers in dropped_numbers(batches).items():
+            snapshots += await self.context.loop.run_in_executor(
+                self._lookup_thread, trash.admission.retiring, catalog, epoch, numbers
+            )
+        if not snapshots:
+            return
+        task = asyncio.create_task(self.context.in_thread(trash.record, snapshots))
+        task.add_done_callback(self._recording.discard)
+        self._recording.add(task)
+        if len(self._recording) == 1:
+            await asyncio.wait([task], timeout=RECORD_SECONDS_MAX)
+
     async def _unlink(self, effect: f.Unlink) -> None:
+        if self._recording:
+            await asyncio.wait(self._recording)
         places = effect.places
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:

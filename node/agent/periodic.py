@@ -40,14 +40,15 @@ SWEEP_SECONDS = 3600.0  # between cleanups; a reservation that needs space frees
 
 
 async def watch_disk(context: AgentContext) -> None:
-    """Report the disk space to the core, expire the trash, and log when the store fails or recovers."""
+    """Report the disk space to the core, collect the trash, and log when the store fails or recovers."""
     before = ""
     while True:
         state = await context.in_thread(context.space.state)
         is_short = state.excess_bytes and not state.trouble
         report_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())
-        if not state.trouble:
-            await context.in_thread(context.blobstore.trash.expire)
+        if state.capacity_bytes and not state.trouble:
+            limit_bytes = state.capacity_bytes * context.core.ctx.routing.trash_percent / 100
+            await context.in_thread(context.blobstore.trash.collect, int(limit_bytes))
         if context.blobstore.delta_bases.saves:
             await context.in_thread(context.blobstore.delta_bases.saves.tidy)
         if state.trouble and not before:

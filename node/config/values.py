@@ -73,9 +73,9 @@ def read_bytes(text: str, least: int) -> int:
     return int(_within(size_bytes, least, SIZE_BYTES_MAX, text, " bytes"))
 
 
-def read_percent(text: str) -> float:
-    """Parse a disk percentage from 1 to 99. 0 and 100 would stop replication or fill the disk."""
-    return _within(read_quantity(text, {"": 1, "%": 1}, "70"), 1, 99, text, " percent")
+def read_percent(text: str, least: int = 1) -> float:
+    """Parse a disk percentage up to 99. As disk limits, 0 and 100 would stop replication or fill the disk."""
+    return _within(read_quantity(text, {"": 1, "%": 1}, "70"), least, 99, text, " percent")
 
 
 def read_count(text: str, least: int, most: int) -> int:

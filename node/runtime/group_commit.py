@@ -58,6 +58,7 @@ class GroupCommitter:
         self._refused_at = self._waiting_since = float("-inf")
         self._wake = asyncio.Event()
         self.on_committed: Callable[[list[Batch]], None] = lambda batches: None  # called after the core's `Durable`
+        self.prepare: Callable[[list[Batch]], Awaitable[None]] | None = None  # before the manifest changes
         self.describe: Callable[[list[Batch]], Awaitable[None]] | None = None  # before `Durable`; it never raises
         self.groups = 0
         self.effects = 0
@@ -136,6 +137,8 @@ class GroupCommitter:
             if logs or released or short:
                 ids = await asyncio.get_running_loop().run_in_executor(self._writer, self._write_logs, logs, released)
             if batches:
+                if self.prepare is not None:
+                    await self.prepare(batches)
                 refused = (await self.manifest.apply(batches)).quarantined
                 if self.describe is not None:
                     await self.describe(batches)

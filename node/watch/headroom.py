@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from node.runtime.context import AgentContext
 from node.watch.threads import in_thread
+from protocol.streams.summary import stream_of
 
 if TYPE_CHECKING:
     from node.watch.watch import Watch
@@ -26,7 +27,13 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
 
     The core then decides whether to skip a save, so that the agent's links never fill a trainer's disk.
     """
+    noted: dict[str, str] = {}
     while True:
+        saving = [watch.registration for watch in watches.values() if watch.expects_save()]
+        trainers = {each.path: stream_of(each.series or each.name) for each in saving}
+        if trainers != noted:
+            await in_thread(partial(context.blobstore.trash.note_trainers, trainers))
+            noted = trainers
         began = time.monotonic()
         places = context.core.held_saves.files()
         listing_seconds = time.monotonic() - began

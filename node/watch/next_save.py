@@ -31,6 +31,10 @@ class NextSave:
         is_idle = now - self._saved_at > IDLE_SECONDS
         return margin_bytes(self.size_bytes) if is_idle else self.size_bytes
 
+    def is_expected(self, now: float) -> bool:
+        """Whether a trainer seems to be saving checkpoints to the directory."""
+        return bool(self._step_bytes or self._recent) and now - self._saved_at <= IDLE_SECONDS
+
     def keep_free_bytes(self) -> int:
         """Return the space that the agent's own copies must leave free on the directory's disk."""
         return needed_bytes(self.size_bytes) + self.min_free_bytes

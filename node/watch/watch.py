@@ -115,6 +115,9 @@ class Watch:
         self._withheld: set[str] = set()  # see `Update`
         self._to_read_again: set[str] = set()
 
+    def expects_save(self) -> bool:
+        return self._next_save.is_expected(time.monotonic())
+
     def next_save_bytes(self) -> int:
         """Return the space that the trainer's next save will take, or 0 if that is unknown."""
         return self._next_save.expected_bytes(time.monotonic())

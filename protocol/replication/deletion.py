@@ -119,10 +119,9 @@ class Deletions:
             self.tell(rows)
             self._tell_writers(live, rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
-            trash = tuple(record for record in live if not is_composite(record.name))
             borrowed = tuple(place for place in removable if is_root_peers_file(self.backlog.members, place))
             ours = [place for place in removable if place not in borrowed]
-            unlinked = self.unlink_unreferenced(ours, trash, [d for d in digests if d not in kept], borrowed)
+            unlinked = self.unlink_unreferenced(ours, live, [d for d in digests if d not in kept], borrowed)
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
 

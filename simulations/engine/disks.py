@@ -13,6 +13,8 @@ from hashlib import blake2b
 from random import Random
 
 from protocol.chunks import CHUNK_BYTES, chunk_count
+from protocol.collector.entries import TrashEntry
+from protocol.collector.snapshots import Retired
 from protocol.effects import Entry, Inline, Referenced, Source
 from protocol.names import OWN_FOLDER, is_held
 from protocol.values import NO_DIGEST, ChunkRange, Digest, NodeId, Place, Record, RecordKey, StoreId
@@ -116,6 +118,7 @@ class StoreDisk:
     uploads: dict[tuple[NodeId, int], SpeculativeUpload] = field(default_factory=dict)  # by origin and number
     last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced files that are kept open as delta bases
     rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # corrupt chunks, as they are read
+    trash: dict[TrashEntry, Retired | None] = field(default_factory=dict)
     ephemeral: bool = False
     gone: bool = False  # destroyed for good
     _inode: int = 0
@@ -248,6 +251,7 @@ class StoreDisk:
         for path, file in image.items():
             self._put(path, replace(file))
         self.staging.clear()
+        self.trash.clear()
 
     # --- crashes ---
 

@@ -16,6 +16,7 @@ from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
+from simulations.fakes.trash import SimTrash
 
 GROUP_MAX = 2_000  # as in the agent
 SYNC_MS = (1, 8)  # about 4 ms per sync
@@ -24,6 +25,8 @@ SYNC_MS = (1, 8)  # about 4 ms per sync
 class Owner(Protocol):
     name: str
     io_fails: bool
+    is_recent: bool
+    trash: SimTrash
 
     def later(self, delay_ms: int, act: Act, *args: Any) -> None: ...
 
@@ -92,6 +95,8 @@ class SimCommitter:
             self._failed(group, "the manifest does not take writes")
             return
         batches = [effect.batch for effect in group if isinstance(effect, Commit)]
+        if self.owner.is_recent:
+            self.owner.trash.committing(batches)
         self.disk.catalog.apply(batches)
         for batch in batches:
             self.oracle.committed(self.owner.name, batch)

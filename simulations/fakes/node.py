@@ -45,6 +45,7 @@ from simulations.fakes.commits import SimCommitter
 from simulations.fakes.environment import Environment
 from simulations.fakes.snapshot_sync import SimTables
 from simulations.fakes.speculative import SimSpeculativeReceiver, SimSpeculativeUploader
+from simulations.fakes.trash import SimTrash
 from simulations.fakes.watcher import SimWatcher
 
 HEARTBEAT_MS = 8_000  # a process that stalls for longer loses its sessions
@@ -95,6 +96,7 @@ class SimNode:
         self.on_document: Callable[[], None] = lambda: None  # see workloads/configurations.py
         self.core: NodeCore | Any
         self.committer: SimCommitter
+        self.trash: SimTrash
         self.tables = SimTables(self)
         self.speculative_uploader: SimSpeculativeUploader
         self.speculative_receiver: SimSpeculativeReceiver
@@ -157,6 +159,7 @@ class SimNode:
             self.name, self.store.store, self.env.fleet, self.disk.catalog, Random(seed), self.disk.boots, base
         )
         self.tables.boot()
+        self.trash = SimTrash(self.name, self.store, self.disk, self.clock_ms)
         self.committer = SimCommitter(self, self.disk, self.random, self.env.oracle)
         self.speculative_uploader, self.speculative_receiver = (
             SimSpeculativeUploader(self),
@@ -471,6 +474,8 @@ class SimNode:
 
     def _unlink(self, effect: f.Unlink) -> None:
         self.env.oracle.unlinking(self.name, effect.places)
+        if self.is_recent:
+            self.trash.unlinking(effect)
         self.blobstore.unlink(effect.places)
         for place in effect.places:
             if (effect.why or not place.private) and place.path not in self.store.files:
@@ -546,6 +551,8 @@ class SimNode:
 
     def _poll_space(self) -> None:
         self._report_space()
+        if self.is_recent:
+            self.trash.collect(self.env.schedule.now_ms, self.blobstore.routing.trash_percent)
         self.later(SPACE_MS, self._poll_space)
 
     def _report_space(self) -> None:

@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from protocol.catalog import Catalog
 from protocol.multimap import Multimap
 from protocol.values import NO_DIGEST, Digest, Place
 from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
@@ -33,6 +34,7 @@ class BlobStoreLookups:
     - `versions_of`: the digests of a name's versions, newest first.
     - `is_recorded`: whether any record has a digest.
     - `numbered_near`: other names with a number between a given prefix and suffix.
+    - `catalog`: all rows, for the collector.
 
     The defaults describe an empty manifest, for tests.
     """
@@ -46,6 +48,7 @@ class BlobStoreLookups:
     chunk_lists: Callable[[], Iterable[tuple[Digest, bytes]]] = lambda: ()
     is_recorded: Callable[[Digest], bool] = lambda _digest: False
     numbered_near: Callable[[str, str, str], Iterable[str]] = lambda _name, _beginning, _ending: ()
+    catalog: Catalog | None = None
 
 
 class Places:

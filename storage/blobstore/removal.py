@@ -1,6 +1,6 @@
 """Durably removes a file or directory of the store, but only if it is unmodified since it was recorded.
 
-The content of a deleted, expired or superseded version is moved to the trash instead.
+Content that the collector keeps is moved to the trash instead.
 """
 
 from __future__ import annotations
@@ -48,14 +48,17 @@ class Removal:
     _space: DiskSpace
 
     def __post_init__(self) -> None:
-        self._unlink_later: dict[str, Place] = {}  # pinned private copies, retried by the next sweep
+        self._unlink_later: dict[str, tuple[Place, dict[Digest, Dropped]]] = {}  # pinned; the next sweep retries
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped], borrowed: Sequence[Place]) -> tuple[str, ...]:
         """Remove the files, moving one copy of each `dropped` version to the trash. Return why any file was kept.
 
         The `borrowed` files belong to another node on this root. They stay, and the trash gets a copy if it needs one.
         """
-        ranked = sorted(dropped, key=lambda each: (list(TrashReason).index(each.reason), each.record.order))
+        kept = [each for each in dropped if self._trash.admission.keeps(each.record)]
+        replicas = [place for place in places if not is_held(place.path)]
+        named = filter(None, (self._trash.named_part(place.digest) for place in replicas))
+        ranked = sorted([*named, *kept], key=lambda each: (list(TrashReason).index(each.reason), each.record.order))
         wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
         folders: set[str] = set()
@@ -72,11 +75,12 @@ class Removal:
             except OSError as error:
                 stayed.append(reason_of(failure(error, f"sync the directory {folder or '.'}")))
         for place in borrowed:
-            if place.digest in wanted:
+            if place.digest in wanted and wanted[place.digest].reason is not TrashReason.PART:  # its owner moves a part
                 self._copy_to_trash(place, wanted.pop(place.digest))
         for each in reversed(ranked):
-            self._trash.refer(each)
-        if dropped:
+            if each.reason is not TrashReason.PART:
+                self._trash.refer(each)
+        if ranked:
             self._space.trim_trash()
         return tuple(stayed)
 
@@ -117,7 +121,7 @@ class Removal:
         with self._private.removing(place.path) as free:
             if free:
                 return self._unlink_one(place, wanted)
-        self._unlink_later[place.path] = place
+        self._unlink_later[place.path] = (place, wanted)
         raise StoreError(
             f"{place.path} was not deleted: it is pinned by a put in progress; if that put fails, it is deleted later"
         )
@@ -125,12 +129,12 @@ class Removal:
     def unlink_again(self) -> int:
         """Retry the removals that a put in progress blocked, unless the manifest now lists the file."""
         freed_bytes = 0
-        for path, place in list(self._unlink_later.items()):
+        for path, (place, wanted) in list(self._unlink_later.items()):
             with suppress(StoreError), self._private.removing(path) as free:
                 if not free:
                     continue
                 del self._unlink_later[path]
-                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):  # a pin outlives its commit
+                if self._lookups.place_at(path) is None and self._unlink_one(place, wanted):
                     freed_bytes += place.size
         return freed_bytes
 
@@ -155,7 +159,7 @@ class Removal:
                 raise refusal(f"{place.path} was modified by a user, so it is not removed")
             self._places.note_removal(place.path)
             self._private.volume_links.release(place.path)
-            if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
-                with removing_link(folder.path / parts[-1]) if is_held(place.path) else nullcontext():
+            with removing_link(folder.path / parts[-1]) if is_held(place.path) else nullcontext():
+                if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
                     self._files.unlink(folder.path / parts[-1])
             return True

@@ -1,11 +1,10 @@
-"""The trash: `.spore/trash/` keeps deleted, expired and superseded versions for a day, while there is free space.
+"""The files of `.spore/trash/`, which keeps dropped versions and retired snapshots. `protocol.collector` decides.
 
-An entry is `<id>.json` (the record), `<id>` (the file or directory, moved here by rename) and, for a directory,
-`<id>.listing`. An entry has no data file if another entry or a live artifact has the same bytes. The id carries
-everything that eviction needs, so one directory listing rebuilds the index. Nodes that share a root share the trash,
-and each of them may evict any entry.
+A version is `<id>.json` (the record), `<id>` (the file or directory, moved here by rename) and, for a directory,
+`<id>.listing`. It has no data file if another entry or a live artifact has the same bytes. A snapshot is only an
+`<id>.json`, and a part only an `<id>`. Nodes that share a root share the trash, and each of them may evict any entry.
 
-No promise depends on the trash. `DiskSpace` evicts from it before every decision that its size could change.
+`DiskSpace` evicts from the trash before every decision that its size could change.
 """
 
 from __future__ import annotations
@@ -13,30 +12,31 @@ from __future__ import annotations
 import errno
 import json
 import os
-import re
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from enum import StrEnum
-from hashlib import blake2b
 from heapq import nsmallest
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from protocol.catalog import Catalog
+from protocol.collector.collector import Collector
+from protocol.collector.entries import MS_NS, VERSION_REASONS, TrashEntry, group_of, run_of
+from protocol.collector.entries import TrashReason as TrashReason  # noqa: PLC0414 - a part of this module's interface
+from protocol.collector.margins import DELETED_KEPT_MS
+from protocol.collector.snapshots import Retired, TrashedSnapshot
 from protocol.errors import Code, SporeError
-from protocol.multimap import Multimap
-from protocol.names import is_folder
-from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Record, State
-from protocol.wire.rows import pack_record, unpack_record
+from protocol.names import INDEX_KIND, called, is_composite
+from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Hlc, Record, State
 from storage.archive.tree import read_tree, remove_tree
 from storage.blobstore.blobs import Blob, FileBlob, write_blob
 from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.safe_paths import StatSignature, place_of, signature_of
 from storage.blobstore.store import Store
+from storage.blobstore.trash_entries import pack_retired, record_fields, record_from, unpack_retired
 from storage.blobstore.trees import layout_of
 from storage.errors import StoreError
 from storage.files import FileLayer, opened
@@ -44,28 +44,13 @@ from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import make_deletable
 
 SECOND_NS = 1_000_000_000
-KEPT_SECONDS = 24 * 3600
+KEPT_SECONDS = DELETED_KEPT_MS // 1000
 SYNCED_BYTES_MIN = 1 << 20  # smaller entries are not synced: deleting thousands of files must not stall the disk
-ENTRIES_MAX = 100_000  # about 60 MB of index, and at most 300,000 inodes outside directory artifacts
-SUPERSEDED_MAX = 20  # per name and writer: a file that is saved every minute must not displace all others
-SNAPSHOTS_MAX = 4  # per live database, which is superseded every few seconds
-SNAPSHOT_PERIOD_NS = 3600 * SECOND_NS  # a growing database keeps only its last snapshot of each such period
 RELOAD_SECONDS = 60.0  # between periodic listings of a shared trash; a shortage of space lists it at once
 MTIME_SLACK_NS = 2 * SECOND_NS  # a directory modified this recently may change again with the same mtime
-EXPIRED_PER_CALL = 2_000  # bounds the time for which expiry occupies a disk thread
 PAGE_ENTRIES = 1_000  # records that one call of `page` reads
-
-_ID = re.compile(
-    r"([0-9a-f]{16})-(superseded|expired|deleted)-(own|replica)-([0-9]{1,19})-([0-9a-f]{16})-([0-9a-f]{64})"
-)
-
-
-class TrashReason(StrEnum):
-    """Why a version was dropped, in eviction order: an explicit deletion is kept longest."""
-
-    SUPERSEDED = "superseded"
-    EXPIRED = "expired"
-    DELETED = "deleted"
+TRAINER_DISK = "a trainer saves to its disk"
+SWITCHED_OFF = "its trash_percent is 0"
 
 
 class Dropped(NamedTuple):
@@ -77,6 +62,8 @@ class Dropped(NamedTuple):
     @classmethod
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
         """Classify a removed version as deleted, superseded or expired, from the name's remaining records."""
+        if is_composite(record.name):
+            return cls(record, TrashReason.PART)
         newer = [version for version in remaining if version.order > record.order]
         by_users = (version for version in newer if SPACE_MARK not in version.meta)
         if any(version.state is State.DELETED or version.deletes(record.digest) for version in by_users):
@@ -93,40 +80,15 @@ class Trashed(NamedTuple):
 
     def packed(self) -> dict[str, Any]:
         """The JSON form, used both in `<id>.json` and between nodes."""
-        record = [field.hex() if isinstance(field, bytes) else field for field in pack_record(self.record)]
-        return {"record": record, "reason": str(self.reason), "at_ns": self.at_ns}
+        return {"record": record_fields(self.record), "reason": str(self.reason), "at_ns": self.at_ns}
 
     @classmethod
     def unpacked(cls, fields: object) -> Trashed:
         """Parse the JSON form. Raises ValueError."""
         match fields:
-            case {"record": [name, hlc, origin, str(digest), str(plain), *rest], "reason": str(why), "at_ns": int(at)}:
-                row = [name, hlc, origin, bytes.fromhex(digest), bytes.fromhex(plain), *rest]
-                return cls(unpack_record(row), TrashReason(why), at)
+            case {"record": record, "reason": str(why), "at_ns": int(at)}:
+                return cls(record_from(record), TrashReason(why), at)
         raise ValueError("a trash entry needs record, reason and at_ns")
-
-
-@dataclass(frozen=True, slots=True)
-class _Entry:
-    at_ns: int
-    reason: TrashReason
-    replica: bool  # written by another node, so it counts against `max_bytes`
-    disk_bytes: int  # 0: the entry has no data file
-    group: str  # a hash of the name and the origin
-    digest: Digest
-
-    @property
-    def id(self) -> str:
-        owner = "replica" if self.replica else "own"
-        return f"{self.at_ns:016x}-{self.reason}-{owner}-{self.disk_bytes}-{self.group}-{self.digest.hex()}"
-
-    @classmethod
-    def parsed(cls, name: str) -> _Entry | None:
-        found = _ID.fullmatch(name.partition(".")[0])
-        if found is None:
-            return None
-        at, reason, owner, size, group, digest = found.groups()
-        return cls(int(at, 16), TrashReason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
 
 
 class OtherFileSystemError(SporeError):
@@ -136,20 +98,22 @@ class OtherFileSystemError(SporeError):
 
 
 class Trash:
-    """Keeps removed versions for a day. Thread-safe; blocks. `is_held` says whether the store has a digest."""
+    """Executes the collector's decisions. Thread-safe; blocks. `is_held` says whether the store has a digest."""
 
-    def __init__(self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool]) -> None:
+    def __init__(
+        self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool], catalog: Catalog | None
+    ) -> None:
         self._store = store
         self._files = files
         self._is_held = is_held
         self.clock_ns: Callable[[], int] = time.time_ns
+        self.monotonic_ns: Callable[[], int] = time.monotonic_ns
         self._lock = threading.RLock()
-        self._queues: dict[TrashReason, dict[_Entry, None]] = {reason: {} for reason in TrashReason}  # the oldest first
-        self._redundant: dict[_Entry, None] = {}  # their bytes are being restored, so they are evicted first
-        self._by_digest: Multimap[Digest, _Entry] = Multimap()
-        self._by_group: Multimap[str, _Entry] = Multimap()
-        self._readers: Counter[Digest] = Counter()
-        self._size = TrashSize(0, 0)
+        self._collector = Collector(store.node, catalog)
+        self._contents = self._collector.contents
+        self.admission = self._collector.admission
+        self._is_trainers_disk = False
+        self._names: dict[str, str] = {}  # of the groups of versions, as of the last `erase`
         self._listed_mtime_ns: int | None = None
         self._listed_at = time.monotonic()
 
@@ -187,30 +151,48 @@ class Trash:
         """Add a trash entry without data, for a version whose content is in another entry or a live artifact."""
         entry = self._entry(dropped, 0)
         with self._lock:
-            twins = [other for other in self._by_digest.get(entry.digest) if other.group == entry.group]
-            if any(twin.disk_bytes for twin in twins) or not self._has_bytes(entry.digest):
+            twins = [other for other in self._contents.by_digest.get(entry.digest) if other.group == entry.group]
+            if any(twin.disk_bytes for twin in twins) or not self.has(entry.digest):
                 return
         with suppress(OSError), self._adding(entry, dropped):
             pass
 
-    def _entry(self, dropped: Dropped, disk_bytes: int) -> _Entry:
+    def record(self, snapshots: Iterable[Retired]) -> None:
+        """Durably record snapshots whose rows are about to be dropped. If that fails, their parts are still kept."""
+        for each in snapshots:
+            with self._lock:
+                retired = self.admission.to_record(each)
+                if retired is None:
+                    continue
+                content = json.dumps(pack_retired(retired)).encode()
+                entry = self._entry(Dropped(retired.index, TrashReason.SNAPSHOT), len(content))
+                self._contents.add(entry, TrashedSnapshot(retired))
+                with suppress(OSError):
+                    self._create_folder()
+                    self._write_json(entry, content, synced=True)
+        with suppress(OSError):
+            self._files.fsync_dir(self.folder)
+
+    def named_part(self, digest: Digest) -> Dropped | None:
+        """Describe content that a snapshot in the trash names, so that it is kept when its replica is removed."""
+        if digest not in self._contents.named:
+            return None
+        return Dropped(Record("", 0, "", digest, digest, 0), TrashReason.PART)
+
+    def _entry(self, dropped: Dropped, disk_bytes: int) -> TrashEntry:
         record = dropped.record
-        group = blake2b(f"{record.name}\0{record.origin}".encode(), digest_size=8).hexdigest()
         replica = record.origin != self._store.node
-        return _Entry(self.clock_ns(), dropped.reason, replica, disk_bytes, group, record.digest)
+        return TrashEntry(self.clock_ns(), dropped.reason, replica, disk_bytes, group_of(record), record.digest)
 
     @contextmanager
-    def _adding(self, entry: _Entry, dropped: Dropped) -> Iterator[Path]:
+    def _adding(self, entry: TrashEntry, dropped: Dropped) -> Iterator[Path]:
         """Write the record, let the body create the data file at the yielded path, then index the entry."""
-        target = self.folder / entry.id
-        content = json.dumps(Trashed(*dropped, entry.at_ns).packed()).encode()
         synced = entry.disk_bytes >= SYNCED_BYTES_MIN
         try:
-            with suppress(FileExistsError):
-                self._files.mkdir(self.folder)
-                self._files.fsync_dir(self._store.own)
-            self._write(target.with_suffix(".json"), lambda fd: self._files.write(fd, content), synced)
-            yield target
+            self._create_folder()
+            if entry.reason is not TrashReason.PART:
+                self._write_json(entry, json.dumps(Trashed(*dropped, entry.at_ns).packed()).encode(), synced)
+            yield self.folder / entry.id
         except BaseException:
             self._delete_files(entry)
             raise
@@ -218,36 +200,24 @@ class Trash:
             with suppress(OSError):  # the data has moved already, and is worth keeping even if this sync fails
                 self._files.fsync_dir(self.folder)
         with self._lock:
-            self._index(entry)
-            for displaced in self._displaced_by(entry, SNAPSHOT_MARK in dropped.record.meta):
-                self._delete(displaced)
-            while sum(map(len, self._queues.values())) > ENTRIES_MAX and self.evict(1):
-                pass
+            self._collector.add(entry, SNAPSHOT_MARK in dropped.record.meta)
+            if self.admission.is_erased(dropped.record):
+                self._collector.erase(called(dropped.record.name), [entry])
+            self._delete_removed()
+
+    def _create_folder(self) -> None:
+        with suppress(FileExistsError):
+            self._files.mkdir(self.folder)
+            self._files.fsync_dir(self._store.own)
+
+    def _write_json(self, entry: TrashEntry, content: bytes, synced: bool) -> None:
+        self._write(self.folder / f"{entry.id}.json", lambda fd: self._files.write(fd, content), synced)
 
     def _write(self, path: Path, fill: Callable[[int], object], synced: bool) -> None:
         with opened(self._files, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
             fill(fd)
             if synced:
                 self._files.fsync(fd)
-
-    def _displaced_by(self, entry: _Entry, snapshot: bool) -> list[_Entry]:
-        """The earlier entries of the same name that a new entry makes unnecessary, or pushes over the limit.
-
-        A snapshot that is smaller than its predecessor does not displace it: rows may have been deleted by mistake.
-        """
-        earlier = [other for other in self._by_group.get(entry.group) if other != entry]
-        twins = [other for other in earlier if other.digest == entry.digest]
-        if entry.reason is not TrashReason.SUPERSEDED:
-            return twins
-        superseded = [other for other in earlier if other.reason is TrashReason.SUPERSEDED and other not in twins]
-        displaced = [twin for twin in twins if twin.reason is TrashReason.SUPERSEDED]
-        if snapshot and superseded:
-            last = superseded[-1]
-            same_period = last.at_ns // SNAPSHOT_PERIOD_NS == entry.at_ns // SNAPSHOT_PERIOD_NS
-            if same_period and last.disk_bytes <= entry.disk_bytes:
-                displaced.append(superseded.pop())
-        others_max = (SNAPSHOTS_MAX if snapshot else SUPERSEDED_MAX) - 1
-        return displaced + superseded[:-others_max]
 
     # --- evicting ---
 
@@ -256,45 +226,69 @@ class Trash:
         with self._lock:
             if exact and self._store.shared:
                 self.reload()
-            return self._size
+            return TrashSize(self._contents.total_bytes(), self._contents.replica_bytes)
 
     def evict(self, size_bytes: int, replicas_only: bool = False) -> bool:
         """Delete entries until they add up to `size_bytes`; returns whether any entry was deleted."""
         with self._lock:
-            chosen: dict[_Entry, None] = {}
-            for entry in (entry for queue in (self._redundant, *self._queues.values()) for entry in queue):
-                if size_bytes <= 0:
-                    break
-                if entry not in chosen and entry.digest not in self._readers and (entry.replica or not replicas_only):
-                    chosen[entry] = None
-                    size_bytes -= entry.disk_bytes + BLOCK_BYTES
-            for entry in chosen:
-                self._delete(entry)
-            return bool(chosen)
+            self._collector.evict(size_bytes, replicas_only)
+            return self._delete_removed()
 
     def evict_first(self, digests: Iterable[Digest]) -> None:
         """Mark the entries of these digests for eviction before all others: their content is being stored again."""
         with self._lock:
-            self._redundant.update(dict.fromkeys(entry for digest in digests for entry in self._by_digest.get(digest)))
+            for digest in digests:
+                self._contents.redundant.update(dict.fromkeys(self._contents.by_digest.get(digest)))
 
-    def expire(self) -> None:
-        """Delete the entries that are older than a day. Call this every few seconds."""
-        if self._store.shared and time.monotonic() - self._listed_at > RELOAD_SECONDS:
-            self.reload()
-        before_ns = self.clock_ns() - KEPT_SECONDS * SECOND_NS
-        for queue in self._queues.values():
-            for _ in range(EXPIRED_PER_CALL):
-                with self._lock:
-                    oldest = next(iter(queue), None)
-                    if oldest is None or oldest.at_ns > before_ns or oldest.digest in self._readers:
-                        break
-                    self._delete(oldest)
+    def collect(self, limit_bytes: int) -> None:
+        """Delete the entries that are too old or exceed the limit. Call this every few seconds."""
+        with self._lock:
+            self.admission.no_room = TRAINER_DISK if self._is_trainers_disk else ""
+            if not limit_bytes:
+                self.admission.no_room = SWITCHED_OFF
+            is_full = self._collector.retired_bytes() > limit_bytes
+            if self._store.shared and (is_full or time.monotonic() - self._listed_at > RELOAD_SECONDS):
+                self.reload()
+            self._collector.collect(self.clock_ns() // MS_NS, self.monotonic_ns() // MS_NS, limit_bytes)
+            self._delete_removed()
 
-    def _delete(self, entry: _Entry) -> None:
-        self._unindex(entry)
-        self._delete_files(entry)
+    def note_trainers(self, streams: Mapping[str, str]) -> None:
+        """Note the directories to which trainers are saving now, each with its stream."""
+        local = set()
+        for folder, stream in streams.items():
+            with suppress(OSError):
+                if self._files.stat(Path(folder)).st_dev == self._files.stat(self._store.root).st_dev:
+                    local.add(run_of(stream))
+        self._is_trainers_disk = bool(local)
+        self.admission.local_runs |= local
 
-    def _delete_files(self, entry: _Entry) -> None:
+    def no_room(self) -> str:
+        """Return why this node keeps no retired snapshots, or ""."""
+        return self.admission.no_room
+
+    def erase(self, name: str, until: Hlc) -> None:
+        """Delete a name's versions and snapshots up to a time, and those that this process drops later."""
+        with self._lock:
+            self.admission.erased[name] = max(until, self.admission.erased.get(name, until))
+            self.size(exact=True)
+            erased = []
+            names = {}
+            for entry in self._versions():
+                with suppress(OSError, ValueError):
+                    names[entry.group] = self._names.get(entry.group) or called(self._read(entry).record.name)
+                    if names[entry.group] == name and self.admission.is_erased(self._read(entry).record):
+                        erased.append(entry)
+            self._names = names
+            self._collector.erase(name, erased)
+            self._delete_removed()
+
+    def _delete_removed(self) -> bool:
+        removed = self._collector.take_removed()
+        for entry in removed:
+            self._delete_files(entry)
+        return bool(removed)
+
+    def _delete_files(self, entry: TrashEntry) -> None:
         """Delete the record first, so that a half-deleted directory is never offered. `reload` finds any leftovers."""
         target = self.folder / entry.id
         for path in (target.with_suffix(".json"), target.with_suffix(".listing"), target):
@@ -321,89 +315,94 @@ class Trash:
             except OSError:
                 return  # keep the index that we have; the store reports its own failure
             self._listed_mtime_ns = mtime_ns if abs(time.time_ns() - mtime_ns) > MTIME_SLACK_NS else None
-            known = {entry.id: entry for queue in self._queues.values() for entry in queue}
+            contents = self._contents
+            known = {entry.id: entry for queue in contents.queues.values() for entry in queue}
             found = {name.partition(".")[0] for name in names}
             for gone in known.keys() - found:
-                self._unindex(known[gone])
-            for entry in filter(None, map(_Entry.parsed, sorted(found - known.keys()))):
-                self._index(entry)
-
-    def _index(self, entry: _Entry) -> None:
-        if entry not in self._queues[entry.reason]:
-            self._queues[entry.reason][entry] = None
-            self._by_digest.add(entry.digest, entry)
-            self._by_group.add(entry.group, entry)
-            self._count(entry, 1)
-
-    def _unindex(self, entry: _Entry) -> None:
-        del self._queues[entry.reason][entry]
-        self._redundant.pop(entry, None)
-        self._by_digest.discard(entry.digest, entry)
-        self._by_group.discard(entry.group, entry)
-        self._count(entry, -1)
-
-    def _count(self, entry: _Entry, sign: int) -> None:
-        change = sign * (entry.disk_bytes + BLOCK_BYTES)  # the record takes a block, too
-        self._size = TrashSize(self._size.total_bytes + change, self._size.replica_bytes + change * entry.replica)
-
-    def _has_bytes(self, digest: Digest) -> bool:
-        entries = self._by_digest.get(digest)
-        return any(each.disk_bytes and (self.folder / each.id).exists() for each in entries) or self._is_held(digest)
+                contents.discard(known[gone])
+            for entry in filter(None, map(TrashEntry.parsed, sorted(found - known.keys()))):
+                contents.add(entry)
+            for entry in list(contents.queues[TrashReason.SNAPSHOT]):
+                if entry not in contents.snapshots and (retired := self._read_retired(entry)):
+                    contents.add(entry, TrashedSnapshot(retired))
 
     # --- reading ---
+
+    def has(self, digest: Digest) -> bool:
+        """Whether the trash or the store has some content."""
+        return any(path.exists() for path in self._paths(digest)) or self._is_held(digest)
+
+    def _paths(self, digest: Digest) -> list[Path]:
+        """Return the possible files of a digest. A crash may have left a retired part at its old path."""
+        with self._lock:
+            paths = [self.folder / entry.id for entry in self._contents.by_digest.get(digest) if entry.has_content]
+            if digest in self._contents.named:
+                paths.insert(0, self._store.root / self._store.private_path(digest))
+        return paths
+
+    def retired(self, stream: str = "") -> list[Retired]:
+        """Return the retired snapshots of a stream and of the streams below it, or of all streams."""
+        prefix = f"{INDEX_KIND}/{stream}/" if stream else ""
+        with self._lock:
+            self.size(exact=True)
+            entries = [entry for entry, each in self._contents.snapshots.items() if each.index.name.startswith(prefix)]
+        return list(filter(None, map(self._read_retired, entries)))
+
+    def _read_retired(self, entry: TrashEntry) -> Retired | None:
+        with suppress(OSError, ValueError):  # evicted just now, still being written, or damaged
+            return unpack_retired(json.loads((self.folder / f"{entry.id}.json").read_bytes()))
+        return None
+
+    def _versions(self) -> list[TrashEntry]:
+        return [entry for reason in VERSION_REASONS for entry in self._contents.queues[reason]]
 
     def page(self, after: str = "") -> tuple[list[Trashed], str]:
         """The restorable versions that follow the cursor `after`, and the next cursor ("" at the end)."""
         if not after:
             self.size(exact=True)
         with self._lock:
-            entries = [entry for queue in self._queues.values() for entry in queue]
+            entries = self._versions()
         first_ns = int(after[:16] or "0", 16)
         later = (entry for entry in entries if entry.at_ns > first_ns or (entry.at_ns == first_ns and entry.id > after))
         page = nsmallest(PAGE_ENTRIES, later, key=lambda entry: entry.id)
         found = []
         for entry in page:
             with suppress(OSError, ValueError):  # evicted just now, or torn by a crash
-                if self._has_bytes(entry.digest):
+                if self.has(entry.digest):
                     found.append(self._read(entry))
         return found, page[-1].id if len(page) == PAGE_ENTRIES else ""
 
-    def _read(self, entry: _Entry) -> Trashed:
+    def _read(self, entry: TrashEntry) -> Trashed:
         return Trashed.unpacked(json.loads((self.folder / f"{entry.id}.json").read_bytes()))
 
     @contextmanager
-    def protected(self, digest: Digest) -> Iterator[None]:
-        """Prevent eviction of a digest's entries during a restore, whose own space request could trigger it."""
+    def protected(self, *digests: Digest) -> Iterator[None]:
+        """Keep this content, and the snapshots with these indexes, during a restore, which may itself need space."""
         with self._lock:
-            self._readers[digest] += 1
+            self._collector.readers.update(digests)
         try:
             yield
         finally:
             with self._lock:
-                self._readers -= Counter([digest])
+                self._collector.readers -= Counter(digests)
 
     def open(self, digest: Digest) -> Blob | None:
         """The bytes that were trashed under a digest. They are not verified: the caller must hash them."""
-        with self._lock:
-            entries = [entry for entry in self._by_digest.get(digest) if entry.disk_bytes]
-        for entry in reversed(entries):
+        for path in reversed(self._paths(digest)):
             with suppress(OSError, ValueError):
-                return self._open(entry)
+                return self._open(path, digest)
         return None
 
-    def _open(self, entry: _Entry) -> Blob:
-        path = self.folder / entry.id
+    def _open(self, path: Path, digest: Digest) -> Blob:
         relpath = path.relative_to(self._store.root).as_posix()
-        if is_folder(self._read(entry).record.name) and path.is_dir():  # `copy_in` stores a directory as its archive
+        if path.is_dir():  # `copy_in` stores a directory as its archive
             tree = read_tree(path)
             layout = layout_of(path.with_suffix(".listing"), tree)
-            place = place_of(
-                f"{relpath}/", entry.digest, StatSignature(tree.device, tree.mark, layout.size, tree.mtime_ns)
-            )
+            place = place_of(f"{relpath}/", digest, StatSignature(tree.device, tree.mark, layout.size, tree.mtime_ns))
             return FolderBlob(place, path, tree, layout, lambda place, why: None)
         fd = self._files.open(path, FILE_FLAGS)
         stamp = signature_of(self._files.fstat(fd))
-        return FileBlob(self._files, fd, place_of(relpath, entry.digest, stamp), stamp, lambda place, why: None)
+        return FileBlob(self._files, fd, place_of(relpath, digest, stamp), stamp, lambda place, why: None)
 
 
 def _whole_blocks(size_bytes: int) -> int:

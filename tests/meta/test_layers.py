@@ -36,7 +36,7 @@ LAYERS = {
         chunks clock writers composites steps
         sketch swim placement links shares holds
         catalog messages verdict
-        catalog_cache effects wire
+        catalog_cache effects wire collector
         events context
         gossip
         replication
@@ -113,6 +113,9 @@ ALLOWED_IMPORTS: dict[str, str] = {
         protocol.chunks protocol.clock protocol.composites protocol.errors protocol.names protocol.values protocol.wire
         protocol.streams.summary node.backup.ssh_index node.backup.streams.layout
         storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
+    """,
+    "protocol/collector": """
+        protocol.catalog protocol.clock protocol.composites protocol.multimap protocol.names protocol.values
     """,
     "node/agent/verifier": """
         protocol.clock protocol.effects protocol.errors protocol.events protocol.names protocol.values protocol.verdict

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
+from protocol.collector import margins
 from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK, OfferItem, Place, Record, State
 from storage.blobstore import trash as trash_module
 from storage.blobstore.blobs import whole
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, TrashReason
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Dropped, TrashReason
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, record_of, some_bytes
@@ -70,11 +71,14 @@ def test_a_dropped_file_survives_a_restart_and_expires_after_a_day(tmp_path: Pat
     again.blobstore.sweep(True, ())
     [entry], _ = again.blobstore.trash.page()
     assert (entry.record, entry.reason, trashed(again, record)) == (record, TrashReason.DELETED, content)
+    again.blobstore.trash.clock_ns = lambda: entry.at_ns
+    again.blobstore.trash.monotonic_ns = lambda: again.blobstore.trash.clock_ns() - entry.at_ns
+    again.blobstore.trash.collect(0)
     again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS - 1
-    again.blobstore.trash.expire()
+    again.blobstore.trash.collect(0)
     assert listed(again) == [record]
     again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS
-    again.blobstore.trash.expire()
+    again.blobstore.trash.collect(0)
     assert list(again.blobstore.trash.folder.iterdir()) == []
 
 
@@ -260,21 +264,43 @@ def test_a_live_database_keeps_one_snapshot_per_hour_and_the_one_before_it_shran
     emptied = [snapshot(second, 1) for second in range(9, 12)]
     assert listed(bench) == [growing[-1], emptied[-1]]
     hourly = [snapshot(hour * HOUR_NS, 1) for hour in range(1, 7)]
-    assert listed(bench) == hourly[-SNAPSHOTS_MAX:]
+    assert listed(bench) == [growing[-1], emptied[-1], *hourly]
 
 
-def test_one_name_keeps_a_limited_number_of_superseded_versions(tmp_path: Path) -> None:
+def test_the_versions_of_a_name_are_thinned_by_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(margins, "SUPERSEDED_MAX", 6)
     bench = Bench(tmp_path)
-    records = [dropped(bench, "a", b"%d" % count, TrashReason.SUPERSEDED) for count in range(SUPERSEDED_MAX + 2)]
-    assert listed(bench) == records[2:]
+
+    def version(at_ns: int) -> Record:
+        bench.blobstore.trash.clock_ns = lambda: at_ns
+        return dropped(bench, "a", b"%d" % at_ns, TrashReason.SUPERSEDED)
+
+    good = version(0)
+    burst = [version(HOUR_NS + second * SECOND_NS) for second in range(12)]
+    oldest, _, _, *newest = listed(bench)
+    assert (oldest, newest) == (good, burst[-3:])
+    for _ in range(4):
+        bench.blobstore.trash.evict(1)
+    assert listed(bench) == [good, burst[-1]]
+
+
+def test_erasing_a_name_removes_its_versions_now_and_when_they_are_dropped(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    dropped(bench, "secret", b"one", TrashReason.SUPERSEDED)
+    other = dropped(bench, "other", b"other")
+    bench.blobstore.trash.erase("model/secret", 2)
+    dropped(bench, "secret", b"two", hlc=2)
+    later = dropped(bench, "secret", b"three", hlc=3)
+    assert listed(bench) == [other, later]
 
 
 def test_the_entry_limit_spares_deletions_and_pages_cover_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trash_module, "ENTRIES_MAX", 3)
+    monkeypatch.setattr(margins, "ENTRIES_MAX", 3)
     monkeypatch.setattr(trash_module, "PAGE_ENTRIES", 2)
     bench = Bench(tmp_path)
     deleted = dropped(bench, "deleted", b"deleted")
     superseded = [dropped(bench, f"{count}", b"%d" % count, TrashReason.SUPERSEDED) for count in range(4)]
+    bench.blobstore.trash.collect(SIZE)
     first, cursor = bench.blobstore.trash.page()
     second, end = bench.blobstore.trash.page(cursor)
     assert ([each.record for each in first + second], end) == ([deleted, *superseded[2:]], "")

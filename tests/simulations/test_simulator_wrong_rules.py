@@ -1,0 +1,86 @@
+"""With a rule that retires everything, or at random, the trash still has every save that was durable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from protocol.composites import Numbers, needs_of
+from protocol.streams import keeping, pruning, regressions, upkeep
+from protocol.streams.watch_retention import WatchPolicy
+from protocol.values import Digest
+from simulations.workloads.run_attempts import End, Plan, Start
+from simulations.world import World
+from tests.simulations.test_simulator_runs import play, scripted
+
+pytestmark = pytest.mark.system
+Spares = Callable[[], bool]
+
+
+def keeps_less(right: Any, spares: Spares) -> Any:
+    return lambda *arguments, **more: [each for each in right(*arguments, **more) if spares()]
+
+
+def sees_nothing(right: Any, spares: Spares) -> Any:
+    return lambda *arguments: right(*arguments) if spares() else None
+
+
+def needs_less(right: Any, spares: Spares) -> Any:
+    return lambda *arguments: Numbers.of(keeps_less(right, spares)(*arguments))
+
+
+def abandons(right: Any, spares: Spares) -> Any:
+    def wrong(view: Any, stream: str, epoch: Any, *more: Any) -> Any:
+        return right(view, stream, epoch, *more) if spares() else pruning.delete_epoch(stream, epoch)
+
+    return wrong
+
+
+RULES = {
+    "policy": (WatchPolicy, "__call__", keeps_less),
+    "history": (keeping, "choose", keeps_less),
+    "protections": (WatchPolicy, "decisions", keeps_less),
+    "regressions": (regressions, "cause_between", sees_nothing),
+    "branches": (upkeep, "suspects_among", keeps_less),
+    "parts": (pruning, "needed_by", needs_less),
+    "abandonment": (pruning, "retire_foreign", abandons),
+}
+ATTEMPTS = [
+    Plan(Start.RESUMES, 6, End.LOSES_POWER),
+    Plan(Start.IGNORES_CHECKPOINT, 5, End.TEARS_SAVE),
+    Plan(Start.CLEARS_DIRECTORY, 5, End.FAILS),
+    Plan(Start.RESUMES, 5, End.FAILS),
+]
+
+
+def restorable(world: World) -> list[set[Digest]]:
+    """Return the content of each snapshot that the manifests and the trash describe, and that the disks have."""
+    stores = [node.store for node in world.nodes.values()]
+    present = {digest for store in stores for digest in store.held()}
+    present |= {entry.digest for store in stores for entry in store.trash if entry.has_content}
+    records = [record for node in world.nodes.values() for record in node.disk.catalog.tables.records.values()]
+    records += [record for store in stores for each in store.trash.values() if each for record in each.records]
+    by_position = {record.name.partition("/")[2]: record.digest for record in records}
+    found = []
+    for index in (record for record in records if record.name.startswith("spore-index/")):
+        epoch = index.name.partition("/")[2].rpartition("/")[0]
+        found.append({index.digest, *(by_position.get(f"{epoch}/{n:08x}", b"") for n in needs_of(index) or ())})
+    return [digests for digests in found if digests <= present]
+
+
+@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+@pytest.mark.parametrize("rule", RULES)
+def test_a_wrong_rule_of_runs_loses_no_durable_save(rule: str, share: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, name, wrong = RULES[rule]
+    random = Random(rule)
+    monkeypatch.setattr(owner, name, wrong(getattr(owner, name), lambda: random.random() < share))
+    world = scripted()
+    play(world, ATTEMPTS)
+    rules = world.runs.rules
+    durable = [each for each in rules.snapshots.values() if rules.parts.snapshots[each.name].promised]
+    found = restorable(world)
+    assert len(durable) > 3
+    assert [str(each) for each in durable if not any(set(each.content.digests) <= whole for whole in found)] == []
