@@ -192,11 +192,11 @@ class Collector:
 
     def _expired(self, now_ms: int) -> Iterator[TrashEntry]:
         for reason, queue in self.contents.queues.items():
-            before_ns = (now_ms - kept_ms(reason)) * MS_NS
             for count, entry in enumerate(queue):
-                if entry.at_ns <= before_ns and count < margins.REMOVALS_MAX:
+                age_ms = now_ms - entry.at_ns // MS_NS
+                if age_ms >= kept_ms(reason) and count < margins.REMOVALS_MAX:
                     yield entry
-                elif entry.at_ns <= now_ms * MS_NS:  # an entry from a wrong future must not block the others
+                elif age_ms >= 0:  # an entry from a wrong future must not block the others
                     break
 
 

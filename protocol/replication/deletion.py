@@ -1,9 +1,10 @@
 """The one gate through which the core deletes artifact data. No other module emits `Unlink`.
 
 The rules decide what is no longer needed: `retention` (version limits, expiry, tombstones), `rotation` (a full fleet),
-`maintenance.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on six grounds:
+`maintenance.eviction` (surplus replicas) and `transfers` (spare copies). `protocol.collector` then decides whether the
+trash keeps the content. The gate unlinks a file for six reasons:
 
-- Unreferenced: no kept version has its bytes. The bytes go to the trash.
+- Unreferenced: no kept version has its bytes.
 - Replicated: other stores have just confirmed their copies, and this node has not promised to keep its own.
 - Spare: it is a copy that spore made, and no pending replication depends on it.
 - Backed up: the node has no peers, the user removed the file, and a bucket has the version.
@@ -11,14 +12,14 @@ The rules decide what is no longer needed: `retention` (version limits, expiry, 
 - Headroom: the trainer has removed the original of an unreplicated save, and its next save needs the space.
 
 A user's own file is deleted only by an explicit delete of its name. The manifest changes first and the file is unlinked
-afterwards. The gate checks the ground again after the commit, because a put or a fetch may need the bytes by then. Only
-on the last two grounds is the file unlinked first, because the commit may need that space.
+afterwards. The gate checks the reason again after the commit, because a put or a fetch may need the bytes by then. Only
+on the last two reasons is the file unlinked first, because the commit may need that space.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.clock import SCANNED_MAX, stamp_ms
@@ -72,13 +73,24 @@ DISK_FULL = "its file had been removed, and the disk fell below min_free_bytes"
 HEADROOM = "its file had been removed, and the next save needed the space"
 
 
+@dataclass(frozen=True, slots=True)
+class _Drop:
+    """The effects of dropping some versions of one name."""
+
+    live: tuple[Record, ...]  # the dropped versions that have content
+    versions: Sequence[Record]  # all versions of the name, newest first
+    removable: list[Place]
+    replicas: set[Digest]  # the content that stops counting against `max_bytes`
+    batch: Batch
+
+
 class Deletions:
     """Commits deletions, and unlinks the files that are still unneeded afterwards."""
 
-    def __init__(self, ctx: Context, backlog: ReplicationBacklog, tell: Callable[[Rows], None]) -> None:
+    def __init__(self, ctx: Context, backlog: ReplicationBacklog, announce: Callable[[Rows], None]) -> None:
         self.ctx = ctx
         self.backlog = backlog
-        self.tell = tell
+        self.announce = announce
         self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
         # Durable versions whose private copy is kept because audited nodes hold the others; each with the removed file.
@@ -96,50 +108,68 @@ class Deletions:
 
         `versions` lists all versions of their name, newest first.
         """
-        dropped = {record.key: None for record in drops}
-        live = tuple(record for record in drops if record.state is State.LIVE)
-        digests = [digest for digest in dict.fromkeys(r.digest for r in live) if not self._is_shared(digest, dropped)]
-        gone = [place for digest in digests for place in self.ctx.catalog.places(digest)]
-        rows = Rows(
-            holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self.ctx.has_stated(digest))
-        )
-        tombstone = versions[0] if versions and versions[0].state is State.DELETED else None
-        removable = tuple(p for p in gone if is_ours(p) or (tombstone and self._is_meant(tombstone, p, drops)))
-        stayed = [place for place in gone if place not in removable]
+        drop = self._plan_drop(drops, versions)
+        keys = drop.batch.forget_records
 
-        def ended() -> None:
-            for key in dropped:
-                self.dropping.pop(key, None)
+        def committed() -> None:
+            self._end_dropping(keys)
+            self._finish_drop(drop)
 
-        def done() -> None:
-            ended()
-            for key in dropped:  # a repair that began during the commit would otherwise never end
-                self.backlog.drop(key)
-                self.backlog.backups.forget(key)
-            self.tell(rows)
-            self._tell_writers(live, rows)
-            kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
-            borrowed = tuple(place for place in removable if is_root_peers_file(self.backlog.members, place))
-            ours = [place for place in removable if place not in borrowed]
-            unlinked = self.unlink_unreferenced(ours, live, [d for d in digests if d not in kept], borrowed)
-            for record in live:
-                self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
-
-        def not_done(error: str) -> None:
-            ended()
+        def not_committed(error: str) -> None:
+            self._end_dropping(keys)
             failed(error)
 
-        # A file in the root stays in the manifest until it is unlinked. Otherwise the next scan would ingest it as a
-        # new version, above its replacement or tombstone. A file modified after the delete is forgotten for that
-        # purpose.
-        stays = stayed if tombstone else []
-        rewritten = [place.path for place in stays if tombstone and _written_after(tombstone, place)]
-        alone = tuple(place.left_alone() for place in stays if place.path not in rewritten)
-        forget = (*(place.path for place in removable if place.private), *rewritten)
-        self.dropping |= dropped
-        self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
+        self.dropping.update(dict.fromkeys(keys))
+        self.ctx.commit(drop.batch, committed, not_committed)
 
-    def _tell_writers(self, dropped: Sequence[Record], retractions: Rows) -> None:
+    def _plan_drop(self, drops: Sequence[Record], versions: Sequence[Record]) -> _Drop:
+        """Choose the files to unlink, and build the manifest's change.
+
+        A file in the root stays in the manifest until it is unlinked. Otherwise the next scan would ingest it as a new
+        version, above its replacement or tombstone. A file modified after the delete is forgotten for that purpose.
+        """
+        dropped = dict.fromkeys(record.key for record in drops)
+        live = tuple(record for record in drops if record.state is State.LIVE)
+        digests = dict.fromkeys(record.digest for record in live)
+        unshared = [digest for digest in digests if not self._is_shared(digest, dropped)]
+        places = [place for digest in unshared for place in self.ctx.catalog.places(digest)]
+        tombstone = versions[0] if versions and versions[0].state is State.DELETED else None
+        replicas = set(unshared) - {record.digest for record in live if record.origin == self.ctx.node}
+        removable = []
+        rewritten = []
+        ignored = []
+        for place in places:
+            if is_ours(place) or (tombstone and self._deletes_original(tombstone, place, drops)):
+                removable.append(place)
+                continue
+            replicas.discard(place.digest)
+            if tombstone and _written_after(tombstone, place):
+                rewritten.append(place.path)
+            elif tombstone:
+                ignored.append(place.left_alone())
+        retractions = tuple(self.ctx.holding(digest, False) for digest in unshared if self.ctx.has_stated(digest))
+        forget = (*(place.path for place in removable if place.private), *rewritten)
+        batch = Batch(Rows(holdings=retractions), tuple(ignored), tuple(dropped), forget)
+        return _Drop(live, versions, removable, replicas, batch)
+
+    def _end_dropping(self, keys: Iterable[RecordKey]) -> None:
+        for key in keys:
+            self.dropping.pop(key, None)
+
+    def _finish_drop(self, drop: _Drop) -> None:
+        """Announce a committed drop, and unlink its files."""
+        for key in drop.batch.forget_records:  # a repair that began during the commit would otherwise never end
+            self.backlog.drop(key)
+            self.backlog.backups.forget(key)
+        self.announce(drop.batch.rows)
+        self._queue_for_writers(drop.live, drop.batch.rows)
+        borrowed = tuple(place for place in drop.removable if is_root_peers_file(self.backlog.members, place))
+        ours = [place for place in drop.removable if place not in borrowed]
+        unlinked = self.unlink_unreferenced(ours, drop.live, drop.replicas, borrowed)
+        for record in drop.live:
+            self._report(record, drop.versions, [place for place in unlinked if place.digest == record.digest])
+
+    def _queue_for_writers(self, dropped: Sequence[Record], retractions: Rows) -> None:
         """Queue the retractions of parts for their writer if another node has retired them.
 
         Gossip may reach the writer only after our receipt for its next index, which it would then take for durable.
@@ -153,7 +183,8 @@ class Deletions:
 
     def flush(self) -> None:
         """Send each writer the retractions of this event together, before any receipt of the same event."""
-        queued, self._for_writers = self._for_writers, {}
+        queued = self._for_writers
+        self._for_writers = {}
         for writer, holdings in queued.items():
             for page in pages(Rows(holdings=tuple(holdings))):
                 self.ctx.send_first(writer, RowsMessage(page))
@@ -200,7 +231,7 @@ class Deletions:
     def _is_referenced(self, digest: Digest) -> bool:
         return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
 
-    def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
+    def _deletes_original(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether deleting an artifact should also delete the user's original file.
 
         The file is kept if a scan found it after the delete, if it belongs to a conflict copy, or if its own name was
@@ -209,16 +240,20 @@ class Deletions:
         digest = place.digest
         if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):
             return False
-        stated = next((h.seq for h in self.ctx.catalog.holdings(digest) if h.node == self.ctx.node), tombstone.hlc)
-        meant = (r for r in drops if r.digest == digest and not r.conflict_of)
-        return any(r.hlc >= SCANNED_MAX or stated < tombstone.hlc for r in meant)
+        announcements = (each.seq for each in self.ctx.catalog.holdings(digest) if each.node == self.ctx.node)
+        was_found_before = next(announcements, tombstone.hlc) < tombstone.hlc
+        originals = (record for record in drops if record.digest == digest and not record.conflict_of)
+        return any(record.hlc >= SCANNED_MAX or was_found_before for record in originals)
 
     def _was_deleted(self, path: str) -> bool:
         """Whether a name of any kind that maps to this path has a tombstone."""
-        own = {kind.name: f"{self.ctx.node}/" * (kind.namespace == "node") for kind in self.ctx.fleet.kinds}
-        names = [f"{kind}/{node}{path.removesuffix('/')}" for kind, node in own.items()]
-        newest = map(self.ctx.current, map(folder_name, names) if is_folder_path(path) else names)
-        return any(record is not None and record.state is State.DELETED for record in newest)
+        for kind in self.ctx.fleet.kinds:
+            prefix = f"{kind.name}/{self.ctx.node}" if kind.namespace == "node" else kind.name
+            name = f"{prefix}/{path.removesuffix('/')}"
+            newest = self.ctx.current(folder_name(name) if is_folder_path(path) else name)
+            if newest is not None and newest.state is State.DELETED:
+                return True
+        return False
 
     def _report(self, record: Record, versions: Sequence[Record], unlinked: Sequence[Place]) -> None:
         """Log a deleted or expired version on each node that had its bytes. Superseded versions are routine."""
@@ -227,15 +262,16 @@ class Deletions:
         tombstone = next((v for v in versions if v.state is State.DELETED and v.order > record.order), None)
         if tombstone is not None and STREAMED_MARK in tombstone.meta:
             return
-        event: LogEvent
+        event: LogEvent = "deleted"
         if tombstone is not None and SPACE_MARK in tombstone.meta:
-            event, why = "deleted", f"was deleted by {tombstone.origin} to make room for newer checkpoints"
+            why = f"was deleted by {tombstone.origin} to make room for newer checkpoints"
         elif tombstone is not None:
-            event, why = "deleted", f"was deleted on {tombstone.origin}"
+            why = f"was deleted on {tombstone.origin}"
         elif record in removed_of(versions):
-            event, why = "deleted", "was deleted with `spore rm --version`"
+            why = "was deleted with `spore rm --version`"
         elif self.ctx.expired(record):
-            event, why = "expired", f"is older than expire_after of the kind {record.kind}"
+            event = "expired"
+            why = f"is older than expire_after of the kind {record.kind}"
         else:
             return
         own = [place.path for place in unlinked if not is_ours(place)]
@@ -269,7 +305,7 @@ class Deletions:
         forget = tuple(place.path for place in places if place.private)
 
         def done() -> None:
-            self.tell(rows)
+            self.announce(rows)
             if not (self.ctx.coming(digest) or self.ctx.is_listed(digest)):
                 own = any(record.origin == self.ctx.node for record in self.ctx.catalog.sharers(digest))
                 self.ctx.emit(Unlink(places, replicas=() if own or not places else (digest,)))
@@ -283,7 +319,8 @@ class Deletions:
         """Unlink spore's own copies that the manifest no longer lists, unless a pending replication needs them."""
         unlisted = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
         spare = (place for place in unlisted if self.ctx.place(place.path) is None)  # a put may be listing it again
-        self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))))
+        unneeded = tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))
+        self.ctx.emit(Unlink(unneeded))
 
     def needs_no_link(self, digest: Digest, records: Sequence[Record]) -> bool:
         """Whether the driver may remove a hard link that a crash has left. `records` are the versions with its content.
@@ -343,7 +380,8 @@ class Deletions:
                 chosen.append(place)
                 missing_bytes -= place.size
         if chosen:
-            self._freeing, self._freeing_due_ms = {place.path for place in chosen}, self.ctx.now_ms + UNLINK_MS
+            self._freeing = {place.path for place in chosen}
+            self._freeing_due_ms = self.ctx.now_ms + UNLINK_MS
             self.ctx.emit(Unlink(tuple(chosen), why=DISK_FULL))
 
     def note_volume_measured(self) -> None:
@@ -380,9 +418,8 @@ class Deletions:
         """Return the user-deleted files that only spore's hard link keeps, with their records, in deletion order."""
         idle = (r for r in self.postponed if not (self.backlog.has_pending(r.digest) or self.ctx.coming(r.digest)))
         found = [(r, place) for r in idle for place in self.ctx.places(r.digest) if place.path in sole_links]
-        for pending in sorted(
-            self.backlog.own_open(), key=lambda d: (not self.backlog.counting(d.receipts), d.record.hlc)
-        ):
+        ranked = sorted(self.backlog.own_open(), key=lambda d: (not self.backlog.counting(d.receipts), d.record.hlc))
+        for pending in ranked:
             digest = pending.record.digest
             places = [] if pending.kept or self.ctx.coming(digest) else self.ctx.places(digest)
             if all(is_held(place.path) for place in places):
@@ -406,7 +443,8 @@ def is_root_peers_file(members: Membership, place: Place) -> bool:
     That node deletes the file when it returns. Otherwise `maintenance.takeover` does after a day, if that node had
     announced the file.
     """
-    owner, ctx = owner_of(place), members.ctx
+    owner = owner_of(place)
+    ctx = members.ctx
     row = members.row(owner) if owner not in ("", ctx.node) else None
     return row is not None and row.store == ctx.store and owner not in members.removed
 

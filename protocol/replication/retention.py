@@ -64,7 +64,7 @@ class Retention:
         backlog: ReplicationBacklog,
         series: Series,
         deletions: Deletions,
-        tell: Callable[[Rows], None],
+        announce: Callable[[Rows], None],
         enqueue: Callable[[Record, bool], None],
         name_held: Callable[[Record], None],
     ) -> None:
@@ -76,7 +76,7 @@ class Retention:
         self.deletions = deletions
         self.enqueue = enqueue
         self._name_held = name_held
-        self.conflict_copies = ConflictCopies(ctx, members, tell)
+        self.conflict_copies = ConflictCopies(ctx, members, announce)
         self.withdrawals = Withdrawals(ctx)
         self.retirements = Retirements(ctx)
         self._names: dict[str, None] = {}
@@ -151,33 +151,43 @@ class Retention:
             if self.retirements.is_committing(name):
                 continue
             del self._names[name]
-            versions = list(self.ctx.catalog.versions(name))
-            if len(versions) <= 1 and not any(self._outlived(v) or self._is_dropped_regardless(v) for v in versions):
-                if versions and versions[0].state is State.DELETED:
-                    self.deletions.unlink_deleted(versions[0])
-                continue
-            conflicting = outranked(self.ctx, versions)
-            all_named = self.conflict_copies.complete(conflicting, self._lost_among(conflicting))
-            drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
-            if versions[0].state is State.LIVE and versions[0] not in drops:
-                self._name_held(versions[0])
-            moving = drops and self.ctx.is_naming(versions[0])  # the version that it displaces is about to move
-            if moving or any(self._is_being_recorded(v) or self._hides_sharers(v, drops) for v in drops):
+            if not self._apply_rules(name):
                 self._names[name] = None
-                continue
-            if drops:
-                self._drop(drops, versions)
-            if not all_named or self._may_drop_later(name, len(versions) - len(drops)):
-                self._names[name] = None
+
+    def _apply_rules(self, name: str) -> bool:
+        """Drop the surplus versions of a name. Returns False if the name must be checked again."""
+        versions = list(self.ctx.catalog.versions(name))
+        if not versions:
+            return True
+        newest = versions[0]
+        if len(versions) == 1 and not (self._outlived(newest) or self._is_dropped_regardless(newest)):
+            if newest.state is State.DELETED:
+                self.deletions.unlink_deleted(newest)
+            return True
+        conflicting = outranked(self.ctx, versions)
+        has_conflict_copies = self.conflict_copies.complete(conflicting, self._lost_among(conflicting))
+        drops = [version for version in self._to_drop(versions) if not self._is_in_progress(version)]
+        if newest.state is State.LIVE and newest not in drops:
+            self._name_held(newest)
+        if drops:
+            if self._must_wait(newest, drops):
+                return False
+            self._drop(drops, versions)
+        return has_conflict_copies and not self._may_drop_later(name, len(versions) - len(drops))
+
+    def _must_wait(self, newest: Record, drops: list[Record]) -> bool:
+        if self.ctx.is_naming(newest):
+            return True  # the version that it displaces is about to move
+        return any(self._is_being_recorded(version) or self._hides_sharers(version, drops) for version in drops)
 
     def _lost_among(self, versions: list[Record]) -> list[Digest]:
-        unstated = filter(self._is_nowhere, versions)
-        return [v.digest for v in unstated if not (self.ctx.holds(v.digest) or self.backlog.is_backed_up(v))]
+        unannounced = filter(self._has_no_holder, versions)
+        return [v.digest for v in unannounced if not (self.ctx.holds(v.digest) or self.backlog.is_backed_up(v))]
 
-    def _is_under_way(self, version: Record) -> bool:
+    def _is_in_progress(self, version: Record) -> bool:
         """Whether a version or its conflict copy is still being committed or written to its path."""
-        apart = conflict_of(self.ctx, version)
-        return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
+        conflict_copy = conflict_of(self.ctx, version)
+        return self.ctx.under_way(version) or (conflict_copy is not None and self.ctx.under_way(conflict_copy))
 
     def _is_being_recorded(self, version: Record) -> bool:
         """Whether a file of a version is being recorded. Dropping the version now would leave that file behind."""
@@ -192,14 +202,14 @@ class Retention:
         sharers = self.ctx.catalog.sharers(version.digest) if self._dropping else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
-    def _may_drop_later(self, name: str, left: int) -> bool:
+    def _may_drop_later(self, name: str, remaining: int) -> bool:
         kind = self.ctx.kind(name)
-        return left > (kind.versions if kind else 1)
+        return remaining > (kind.versions if kind else 1)
 
     def _is_dropped_regardless(self, version: Record) -> bool:
-        return self._is_aged(version) or is_void(self.ctx, version) or self.retirements.covers(version)
+        return self._may_expire(version) or is_void(self.ctx, version) or self.retirements.covers(version)
 
-    def _is_aged(self, version: Record) -> bool:
+    def _may_expire(self, version: Record) -> bool:
         """Whether an expired version may be dropped: not while hosts files differ or we still have to send it."""
         if not self._has_expired(version):
             return False
@@ -210,25 +220,29 @@ class Retention:
         return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
+        """Return the versions that any of the rules drops."""
         removed = removed_of(versions)
-        gone = [version for version in versions if version in removed or self._is_dropped_regardless(version)]
-        left = [version for version in versions if version not in gone] if gone else versions
-        # An expired version that is still left is at risk here. The peers refuse it, so it must not decide about the
+        dropped = [version for version in versions if version in removed or self._is_dropped_regardless(version)]
+        remaining = [version for version in versions if version not in dropped] if dropped else versions
+        # An expired version that remains is at risk here. The peers refuse it, so it must not decide about the
         # other versions: this node would drop one that the peers keep, or keep one that they drop.
-        refused = [version for version in left if self._has_expired(version)]
+        refused = [version for version in remaining if self._has_expired(version)]
         if not refused:
-            return gone + self._too_many(left)
-        shared = [version for version in left if version not in refused]
-        return gone + self._too_many(shared) + [version for version in self._too_many(left) if version in refused]
+            return dropped + self._surplus(remaining)
+        shared = [version for version in remaining if version not in refused]
+        return dropped + self._surplus(shared) + [version for version in self._surplus(remaining) if version in refused]
 
-    def _too_many(self, versions: list[Record]) -> list[Record]:
-        ranked = sorted({v.key: v for v in versions}.values(), key=lambda v: v.order, reverse=True)
+    def _surplus(self, versions: list[Record]) -> list[Record]:
+        """Return the versions that a tombstone deletes, and the superseded ones above it."""
+        distinct = {version.key: version for version in versions}
+        ranked = sorted(distinct.values(), key=lambda version: version.order, reverse=True)
         for index, version in enumerate(ranked):
             if version.state is State.DELETED:
                 unnamed = outranked(self.ctx, ranked)  # the deleter did not know these
-                below = [v for v in ranked[index + 1 :] if v not in unnamed or self._is_nowhere(v)]
+                below = [v for v in ranked[index + 1 :] if v not in unnamed or self._has_no_holder(v)]
                 outlived = index == len(ranked) - 1 and self._outlived(version)  # it outlasts the versions it deletes
-                return below + self._superseded(ranked[:index]) + [version] * outlived
+                surplus = below + self._superseded(ranked[:index])
+                return [*surplus, version] if outlived else surplus
         return self._superseded(ranked)
 
     def _outlived(self, record: Record) -> bool:
@@ -251,25 +265,28 @@ class Retention:
         surplus = [rank for rank in range(keep, len(ranked)) if not is_held_version(self.ctx, ranked[rank])]
         if backed_up := [ranked[rank] for rank in surplus if self.backlog.is_backed_up(ranked[rank])]:
             return backed_up
-        if not surplus or (kind is not None and not self.backlog.enough(newest, 0, 0)):
+        if not surplus or (kind is not None and not self._is_durable(newest)):
             return []
         return [ranked[rank] for rank in surplus if self._is_succeeded(ranked, rank)]
 
     def _is_succeeded(self, ranked: list[Record], index: int) -> bool:
         """Whether a version can be dropped without losing its writer's last version."""
-        version, newer = ranked[index], ranked[:index]
+        version = ranked[index]
+        newer = ranked[:index]
         if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:
             return True
-        if any(continues(self.ctx, v, version) and self.backlog.enough(v, 0, 0) for v in newer):
+        if any(continues(self.ctx, v, version) and self._is_durable(v) for v in newer):
             return True
-        apart = conflict_of(self.ctx, version)
-        if apart is not None and (apart.state is State.DELETED or apart.digest == version.digest):
+        conflict_copy = conflict_of(self.ctx, version)
+        if conflict_copy is not None and (
+            conflict_copy.state is State.DELETED or conflict_copy.digest == version.digest
+        ):
             return True  # the conflict copy keeps and replicates the data
-        if apart is not None and self.backlog.enough(apart, 0, 0):
+        if conflict_copy is not None and self._is_durable(conflict_copy):
             return True
-        return self._is_nowhere(version)
+        return self._has_no_holder(version)
 
-    def _is_nowhere(self, version: Record) -> bool:
+    def _has_no_holder(self, version: Record) -> bool:
         """Whether no node holds a version and our WAL does not protect it, as after an older release dropped it.
 
         A very recent version is exempt, because its holding may not have arrived. One with a future timestamp is not.
@@ -302,29 +319,31 @@ class Retention:
         unsent = unreplicated or self.backlog.is_unsent(record)
         unreplicated = unreplicated or record.key in self.backlog.open
         self.backlog.drop(record.key)
-        apart = self._conflict_copy_of(record) if self.ctx.accepted_here(record) else None
-        if apart is not None and apart.key in self._dropping:
-            apart = None  # a user has deleted the conflict copy, so no peer would accept it
-        if (
-            apart is not None
-            and here
-            and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart)))
-        ):
+        conflict_copy = self._conflict_copy_of(record) if self.ctx.accepted_here(record) else None
+        if conflict_copy is not None and conflict_copy.key in self._dropping:
+            conflict_copy = None  # a user has deleted the conflict copy, so no peer would accept it
+        if conflict_copy is not None and here and (unreplicated or self._lacks_copies(conflict_copy)):
             if record.key in self.ctx.adopted:
-                self.ctx.adopted[apart.key] = None
-            self.backlog.keep_entry_for(apart, record)
-            self.enqueue(apart, kept)
-            if apart.key in self.backlog.open:
-                self.backlog.open[apart.key].was_durable = not unsent
+                self.ctx.adopted[conflict_copy.key] = None
+            self.backlog.keep_entry_for(conflict_copy, record)
+            self.enqueue(conflict_copy, kept)
+            if conflict_copy.key in self.backlog.open:
+                self.backlog.open[conflict_copy.key].was_durable = not unsent
             return False
         if self.ctx.accepted_here(record):
             self.ctx.emit(Release(self.backlog.released_with(record)))
             self.ctx.adopted.pop(record.key, None)
         return True
 
+    def _lacks_copies(self, version: Record) -> bool:
+        return not (self._is_durable(version) or self._may_expire(version))
+
+    def _is_durable(self, version: Record) -> bool:
+        return self.backlog.enough(version, 0, 0)
+
     def _conflict_copy_of(self, record: Record) -> Record | None:
         """Return the conflict copy (`NAME~…`) that preserves exactly this version, if there is one."""
-        apart = conflict_of(self.ctx, record)
-        if apart is not None and apart.digest == record.digest:
-            return apart
+        conflict_copy = conflict_of(self.ctx, record)
+        if conflict_copy is not None and conflict_copy.digest == record.digest:
+            return conflict_copy
         return next(iter(exact_copies_of(self.ctx, record)), None)

@@ -15,7 +15,7 @@ from protocol.chunks import chunk_count, chunk_digest, overlap
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.errors import reason_of
 from protocol.fleet import GIB, MIB
-from protocol.names import is_folder, is_folder_path, is_held
+from protocol.names import is_folder, is_held
 from protocol.values import ChunkRange, Digest, OfferItem, Place, Record
 from protocol.wire.codec import STRIPES_MAX
 from storage.archive.tree import Tree
@@ -32,7 +32,6 @@ from storage.blobstore.held_space import HeldSpace
 from storage.blobstore.ingest import Accepted, Spool
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.outside import OutsideFile, OutsideSpool
-from storage.blobstore.own_links import removing_link
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
@@ -40,7 +39,7 @@ from storage.blobstore.remains import read_remains
 from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Confidence, Revalidator
-from storage.blobstore.safe_paths import StatSignature, entry_status, place_of, remove_if_there, same_file, signature_of
+from storage.blobstore.safe_paths import StatSignature, entry_status, place_of, same_file, signature_of
 from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.spooling import Stream
@@ -345,16 +344,7 @@ class BlobStore:
 
     def unlink_held(self, path: str) -> None:
         """Durably remove a hard link that kept a file until it was replicated. The user's own path remains."""
-        with storage_errors(f"remove {path}"):
-            self._places.note_removal(path)
-            self._places.drop(path)
-            if is_folder_path(path):
-                self.trees.discard(self.store.root / path)
-                return
-            self.volume_links.release(path)
-            with removing_link(self.store.root / path):
-                remove_if_there(self._files, self.store.root / path)
-            self._private.sync()
+        self._removal.unlink_held(path)
 
     def _end(self, place: Place, why: str) -> None:
         """Report a location as no longer valid, and delete it if it is spore's hard link to a user's file."""

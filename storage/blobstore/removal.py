@@ -24,6 +24,7 @@ from storage.blobstore.safe_paths import (
     entry_status,
     is_truncated,
     looks_like,
+    remove_if_there,
     same_file,
     signature_of,
     walk,
@@ -125,6 +126,19 @@ class Removal:
         raise StoreError(
             f"{place.path} was not deleted: it is pinned by a put in progress; if that put fails, it is deleted later"
         )
+
+    def unlink_held(self, path: str) -> None:
+        """Remove a hard link that a crash has left, once `Deletions.needs_no_link` has agreed."""
+        with storage_errors(f"remove {path}"):
+            self._places.note_removal(path)
+            self._places.drop(path)
+            if is_folder_path(path):
+                self.revalidator.trees.discard(self.store.root / path)
+                return
+            self._private.volume_links.release(path)
+            with removing_link(self.store.root / path):
+                remove_if_there(self._files, self.store.root / path)
+            self._private.sync()
 
     def unlink_again(self) -> int:
         """Retry the removals that a put in progress blocked, unless the manifest now lists the file."""

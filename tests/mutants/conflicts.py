@@ -58,8 +58,8 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "forgets an unreplicated version when its original name is deleted",
         "protocol/replication/retention.py",
-        "here\n            and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart)))",
-        "apart.digest != record.digest",
+        "here and (unreplicated or self._lacks_copies(conflict_copy))",
+        "conflict_copy.digest != record.digest",
         "-x tests/protocol/core/test_conflicts.py",
     ),
     Mutant(

@@ -118,7 +118,7 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "drops older versions before the newest is durable",
         "protocol/replication/retention.py",
-        "        if not surplus or (kind is not None and not self.backlog.enough(newest, 0, 0)):",
+        "        if not surplus or (kind is not None and not self._is_durable(newest)):",
         "        if not surplus:",
         "tests/protocol/core/test_retention.py",
     ),

@@ -9,9 +9,14 @@ from typing import Any
 import pytest
 
 from protocol.composites import Numbers, needs_of
-from protocol.streams import keeping, pruning, regressions, upkeep
+from protocol.streams import keeping, pruning, regressions, save_retention, upkeep
+from protocol.streams.directory_retention import DirectoryPolicy
+from protocol.streams.live_retention import LivePolicy
 from protocol.streams.watch_retention import WatchPolicy
 from protocol.values import Digest
+from simulations import Case
+from simulations.scenarios import build_case
+from simulations.workloads import jobs
 from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.world import World
 from tests.simulations.test_simulator_runs import play, scripted
@@ -84,3 +89,47 @@ def test_a_wrong_rule_of_runs_loses_no_durable_save(rule: str, share: float, mon
     found = restorable(world)
     assert len(durable) > 3
     assert [str(each) for each in durable if not any(set(each.content.digests) <= whole for whole in found)] == []
+
+
+def run_with_room(scenario: str, seed: int) -> World:
+    world = build_case(Case(scenario, seed, nodes=4, seconds=15, faults=()))
+    for node in world.nodes.values():
+        node.store.capacity_bytes = 1 << 50
+    world.run()
+    return world
+
+
+@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+def test_a_wrong_rule_of_multi_host_saves_loses_none(share: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    random = Random(1)
+
+    def surplus(view: Any, saves: Any) -> Any:
+        return [(save, "wrong") for save in saves[1:] if random.random() >= share]
+
+    monkeypatch.setattr(save_retention, "_surplus", surplus)
+    monkeypatch.setattr(jobs, "DEATH_CHANCE", 0)
+    world = run_with_room("shards", 2)
+    present = set().union(*restorable(world))
+    durable = [save for save in world.jobs.rules.saves if save.records]
+    assert len(durable) > 3
+    assert [save.name for save in durable if not {record.digest for record in save.records} <= present] == []
+
+
+@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.soak
+def test_a_wrong_rule_of_directories_and_live_files_loses_only_pages(
+    seed: int, share: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random = Random(seed)
+    for owner, name in ((DirectoryPolicy, "kept"), (LivePolicy, "kept"), (WatchPolicy, "__call__")):
+        monkeypatch.setattr(owner, name, keeps_less(getattr(owner, name), lambda: random.random() < share))
+    world = run_with_room("streams", seed)
+    found = restorable(world)
+    snapshots = world.writers.rules.snapshots.values()
+    whole_epochs = {each.position.epoch for each in snapshots if set(each.digests) in found}
+    durable = [each for each in snapshots if each.promised]
+    assert durable
+    for each in durable:
+        [index] = world.oracle.by_name[each.name].values()
+        assert each.position.epoch in whole_epochs if "pages" in dict(index.meta) else set(each.digests) in found

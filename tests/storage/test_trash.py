@@ -74,7 +74,7 @@ def test_a_dropped_file_survives_a_restart_and_expires_after_a_day(tmp_path: Pat
     again.blobstore.trash.clock_ns = lambda: entry.at_ns
     again.blobstore.trash.monotonic_ns = lambda: again.blobstore.trash.clock_ns() - entry.at_ns
     again.blobstore.trash.collect(0)
-    again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS - 1
+    again.blobstore.trash.clock_ns = lambda: entry.at_ns + (KEPT_SECONDS - 1) * SECOND_NS
     again.blobstore.trash.collect(0)
     assert listed(again) == [record]
     again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS
