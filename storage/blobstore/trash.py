@@ -175,7 +175,9 @@ class Trash:
 
     def named_part(self, digest: Digest) -> Dropped | None:
         """Describe content that a snapshot in the trash names, so that it is kept when its replica is removed."""
-        if digest not in self._contents.named:
+        with self._lock:
+            is_trashed = any(entry.has_content for entry in self._contents.by_digest.get(digest))
+        if is_trashed or digest not in self._contents.named:
             return None
         return Dropped(Record("", 0, "", digest, digest, 0), TrashReason.PART)
 

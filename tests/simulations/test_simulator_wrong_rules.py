@@ -95,7 +95,10 @@ def run_with_room(scenario: str, seed: int) -> World:
     world = build_case(Case(scenario, seed, nodes=4, seconds=15, faults=()))
     for node in world.nodes.values():
         node.store.capacity_bytes = 1 << 50
-    world.run()
+    world.start()
+    world.writers.schedule()
+    world.jobs.schedule()
+    world.schedule.run_until(world.options.busy_ms + 3_000)
     return world
 
 
@@ -117,7 +120,6 @@ def test_a_wrong_rule_of_multi_host_saves_loses_none(share: float, monkeypatch: 
 
 @pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.soak
 def test_a_wrong_rule_of_directories_and_live_files_loses_only_pages(
     seed: int, share: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

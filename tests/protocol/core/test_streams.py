@@ -156,7 +156,7 @@ def test_the_origin_deletes_a_disposable_part_once_it_is_durable_and_keeps_any_o
     assert [place for unlink in only(alpha.bench.effects, f.Unlink) for place in unlink.places] == [private(1)]
 
 
-def test_pruning_drops_old_snapshots_and_their_parts_without_the_trash():
+def test_pruning_drops_old_snapshots_and_their_parts_into_the_trash():
     alpha = Writing()
     for step in range(1, 30):
         alpha.save(100 + step, 50, step)
@@ -165,7 +165,7 @@ def test_pruning_drops_old_snapshots_and_their_parts_without_the_trash():
     assert len(alpha.bench.catalog.below("spore/retired", 100)) <= 2
     unlinks = only(alpha.bench.effects, f.Unlink)
     assert private(1) in [place for unlink in unlinks for place in unlink.places]
-    assert not any(unlink.trash for unlink in unlinks if unlink.places)
+    assert all(unlink.trash for unlink in unlinks if unlink.places)
 
 
 def test_pruning_keeps_snapshots_that_together_have_ten_times_the_parts_of_one_lookup(monkeypatch):
