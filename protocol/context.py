@@ -344,7 +344,8 @@ class Context:
 
     def held_among(self, digests: Collection[Digest]) -> tuple[Digest, ...]:
         """Return the digests that our store holds by a committed holding, and of which no file is being deleted."""
-        withdrawing = {holding.digest for holding in self._holdings.values() if not holding.present}
+        in_our_store = (holding for holding in self._holdings.values() if holding.store == self.store)
+        withdrawing = {holding.digest for holding in in_our_store if not holding.present}
         for path, (_, replacement) in self._places.items():
             leaving = self.catalog.place(path) if replacement is None else None
             if leaving is not None:
