@@ -264,6 +264,7 @@ class Watches:
         registration.is_attempt = leftovers.has_attempt(context, registration)
         registration.command = terms.command if terms else ""
         registration.checkpoint_globs = list(terms.checkpoint_globs) if terms else []
+        registration.attempt_ms = context.now_ms() if terms else 0
         registration.awaits_read = False
         registration.descent = {}
         if terms is not None or registration.generation < order.highest_generation(view, registration.name):

@@ -123,7 +123,7 @@ class Updater:
         index = listing.seal(parts.page)  # stores the changed rows as pages, if the index has no space for them
         parts.confirm()
         summary = replace(
-            self.progress.summary(before, cause),
+            self.progress.summary(before, cause).in_attempt(registration.attempt_ms, before),
             watch=registration.id,
             generation=registration.generation,
             command=registration.command,

@@ -189,6 +189,13 @@ class Watch:
             request.choice = None
             self._inbox.missed_command_start = has_history
 
+    async def begin_command(self, seconds: float) -> None:
+        """Scan, and count later snapshots as a new attempt's. Retention then keeps the one that it starts from."""
+        await self.expect_command(Choice(), seconds)
+        self.registration.attempt_ms = self._context.now_ms()
+        with suppress(SporeError):
+            await self._save_registry()
+
     async def _serve(self, request: Request, seconds: float) -> None:
         """Wait up to `seconds` for an update that serves a request."""
         if self._ended.is_set():

@@ -64,9 +64,11 @@ class Guard:
         if not history.is_run:
             return set()
         timely = [point for point in history.points if self._is_timely(point.index)]
-        extra = {*history.kept, *self._by_age(history.points), *self._by_age(timely), *self._newest(timely)}
+        aged = {*self._by_age(history.points), *self._by_age(timely), *self._newest(timely)}
+        extra = {*history.kept, *aged}
         if self._is_short():
-            extra = {index for index in extra if self._is_foreign(index)}
+            yielding = {*history.starts} - aged
+            extra = {index for index in extra - yielding if self._is_foreign(index)}
         return {*extra, *self._newest(history.points)}
 
     def decisions(self) -> list[Declare]:

@@ -31,6 +31,7 @@ class History:
     kept: Collection[Record] = ()  # by the policy, for their age or after a regression
     decisions: Sequence[Declare] = ()  # the protections that the policy would record or release
     is_run: bool = True  # the rules for age and for the current snapshot apply
+    starts: Collection[Record] = ()  # those of `kept` that an attempt started from
 
     def point_of(self, hold: Hold) -> Point | None:
         return next((point for point in self.points if is_about(hold, point.index)), None)
@@ -74,14 +75,16 @@ def _of_watch(view: StreamView, stream: str, leaving: Collection[Record]) -> His
     explained = policy.explain(line)
     kept = [each.index for each in explained if each.rule is Rule.PROTECTED]
     points = list(map(watch_retention.point_of, snapshots))
-    return History(points, holds, kept, keeping.changes(policy.protected, explained))
+    starts = [each.index for each in explained if each.start]
+    return History(points, holds, kept, keeping.changes(policy.protected, explained), starts=starts)
 
 
 def _of_saves(view: StreamView, run: str) -> History:
     history = SaveHistory(view, run, view.saves_below(run))
     kept = [history.points[key].index for key in sorted(history.kept_keys())]
     holds = [hold for hold in view.retirements.holds_below(run) if hold.needs is None]
-    return History(list(history.points.values()), holds, kept, history.decisions())
+    starts = [each.index for each in history.kept().values() if each.start]
+    return History(list(history.points.values()), holds, kept, history.decisions(), starts=starts)
 
 
 def _of_artifact(view: StreamView, stream: str) -> History:

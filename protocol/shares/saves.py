@@ -15,7 +15,9 @@ from protocol.values import Digest, Record, number_in, text_in
 
 RANGES_NAMED_MAX = 8
 # The fields that only the first host's index has; see `save_order` and `save_history`.
-ANCESTRY = GENERATION, WATCH_GENERATION, TRAINED, CAUSE = "generation", "watch_generation", "trained", "cause"
+GENERATION, WATCH_GENERATION, TRAINED, CAUSE = "generation", "watch_generation", "trained", "cause"
+JOB_MS, JOB_SAVES = "job_ms", "job_saves"
+ANCESTRY = (GENERATION, WATCH_GENERATION, TRAINED, CAUSE, JOB_MS, JOB_SAVES)
 GENERATION_MAX = 1 << 62  # a record's metadata has signed 64-bit integers
 
 
@@ -85,6 +87,16 @@ class Save:
     def trained(self) -> int:
         """The saves of its series since the training last started from nothing."""
         return number_in(self.first_meta, TRAINED) or 0
+
+    @property
+    def job_ms(self) -> int:
+        """When its job first saved in its series, or 0 if an older release wrote it."""
+        return number_in(self.first_meta, JOB_MS) or 0
+
+    @property
+    def job_saves(self) -> int:
+        """The saves that its job has made in its series. For an older release, those of the whole training."""
+        return number_in(self.first_meta, JOB_SAVES) or self.trained
 
     @property
     def stated_cause(self) -> str:

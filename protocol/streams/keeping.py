@@ -1,4 +1,4 @@
-"""The retention rules that all histories share: keep by age, keep what preceded a regression, and bound both.
+"""The retention rules that all histories share: age, regressions and the starts of attempts, within one bound.
 
 A policy describes its snapshots as `Point`s, and `choose` says which of them stay besides the last saves.
 """
@@ -16,7 +16,7 @@ from protocol.values import Record
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
-EXTRA_MAX = 4  # checkpoints that age and regressions keep together; each may have 100 GB
+EXTRA_MAX = 4  # checkpoints that age, regressions and starts keep together; each may have 100 GB
 PROTECTED_FIRST = 2  # of those, the protected ones that no later progress displaces
 AGED_MS_MAX = 7 * DAY_MS  # after its run has stopped, a snapshot is no longer kept for its age alone
 
@@ -41,6 +41,7 @@ class Rule(StrEnum):
 
 _DESCRIPTIONS = {
     Rule.CURRENT: "current",
+    Rule.PROTECTED: "protected: an attempt started from it",
     Rule.LAST_SAVES: "one of the last saves",
     Rule.LAST_CHANGES: "one of the last changes",
     Rule.HOURLY: "last of its hour",
@@ -55,6 +56,15 @@ _DESCRIPTIONS = {
 
 
 @dataclass(frozen=True, slots=True)
+class Authorship:
+    """The attempt that wrote a snapshot."""
+
+    id: Hashable = None
+    began_ms: int = 0
+    saves: int = 0  # that it had made by then
+
+
+@dataclass(frozen=True, slots=True)
 class Point:
     """A snapshot that a user could go back to."""
 
@@ -63,6 +73,16 @@ class Point:
     time_ms: int
     progress: tuple[int, ...]  # higher is better
     saves: int = 0  # since the training began, if that is known
+    attempt: Authorship = Authorship()
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """A snapshot that an attempt started from; see `protocol.streams.starts`."""
+
+    point: Point
+    until_ms: int
+    is_preferred: bool = False  # it outranks the snapshots that age keeps
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +104,7 @@ class Kept:
     rule: Rule
     until_ms: int = 0
     hold: Hold | None = None
+    start: Start | None = None
 
     @property
     def reason(self) -> str:
@@ -100,24 +121,35 @@ def choose(
     kept_anyway: Collection[Hashable],
     now_ms: int,
     is_durable: Callable[[Record], bool],
+    starts: Sequence[Start] = (),
 ) -> list[Kept]:
-    """Return what regressions and age keep. `points` are newest first; `kept_anyway` has the last saves' contents.
+    """Return what regressions, starts and age keep. `points` are newest first; `kept_anyway` has the last saves.
 
-    At most `EXTRA_MAX` durable checkpoints stay: the best protected ones, and then those with the most progress.
-    A protected snapshot that is not durable displaces none, and stays only while it has a place among them.
+    At most `EXTRA_MAX` durable checkpoints stay, in this order: the best protected ones, the preferred starts, the
+    protected and aged ones with the most progress, and the other starts. A snapshot that is not durable displaces none.
     """
     ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
     durable = _with_longest_second([each for each in ranked if each.durable])
-    taken = {*kept_anyway, *(each.point.content for each in durable)}
-    rest = [(each.point, kept_by_protection(each)) for each in durable[PROTECTED_FIRST:]]
-    for point, kept in _by_age(points, now_ms, is_durable):
-        if point.content not in taken:
-            taken.add(point.content)
-            rest.append((point, kept))
-    rest.sort(key=lambda each: each[0].progress, reverse=True)
-    chosen = [*map(kept_by_protection, durable[:PROTECTED_FIRST]), *(kept for _, kept in rest)]
-    uploading = [each for each in ranked[:EXTRA_MAX] if not each.durable]
-    return [*chosen[:EXTRA_MAX], *map(kept_by_protection, uploading)]
+    regressed = [(each.point, kept_by_protection(each)) for each in durable[:EXTRA_MAX]]
+    aged = [each for each in _by_age(points, now_ms, is_durable) if each[0].content not in kept_anyway]
+    first = regressed[:PROTECTED_FIRST]
+    rest = sorted([*regressed[PROTECTED_FIRST:], *aged], key=lambda each: each[0].progress, reverse=True)
+    uploading = [kept_by_protection(each) for each in ranked[:EXTRA_MAX] if not each.durable]
+    started = []
+    for start in starts:
+        kept = Kept(start.point.index, Rule.PROTECTED, start.until_ms, start=start)
+        if is_durable(kept.index):
+            started.append((start.point, kept))
+            (first if start.is_preferred else rest).append((start.point, kept))
+        else:
+            uploading.append(kept)
+    places = list(dict.fromkeys(point.content for point, _ in (*first, *rest)))[:EXTRA_MAX]
+    chosen: dict[Hashable, Kept] = {}
+    for point, kept in (*regressed, *started, *aged):
+        if point.content in places:
+            # The attempt may have changed other files before its regression, so its start stays as well.
+            chosen.setdefault(kept.start or point.content, kept)
+    return [*chosen.values(), *uploading]
 
 
 def changes(protected: Iterable[Protected], kept: Iterable[Kept]) -> list[Declare]:

@@ -91,9 +91,9 @@ def sacrifice_for(
 ) -> Sacrifice | None:
     """Return the least valuable history whose retirement frees some of the missing space, or None if there is none.
 
-    These always stay: the newest durable snapshot, a held one, and a protected one that has more progress than the save
-    that needs the space. A later save than the durable one gives way last, and only if it is partly uploaded. Nothing
-    gives way to a snapshot that differs only in logs.
+    These always stay: the newest durable snapshot, a held one, and one before a regression that has more progress than
+    the save that needs the space. The others give way in this order: unprotected ones, the starts of attempts, those
+    before a regression, and a partly uploaded save after the durable one. Nothing gives way to a change of logs.
     """
     durable_at = next((at for at, index in enumerate(history) if view.was_replicated(index)), None)
     if durable_at is None or content_of(history[0]) == content_of(history[durable_at]):
@@ -101,6 +101,7 @@ def sacrifice_for(
     required = {index.key for index in history[: durable_at + 1]}
     required |= {each.index.key for each in kept if _outranks(each, progress_of(each.index) > progress_of(history[0]))}
     protections = {each.index.key: each.hold for each in kept if each.rule is Rule.PROTECTED and each.hold}
+    starts = {each.index.key: each.start.point.attempt.saves for each in kept if each.start}
     everything = list(dict.fromkeys([*history, *(each.index for each in kept)]))
     groups: dict[Hashable, list[Record]] = {}
     for index in reversed(everything):
@@ -108,8 +109,9 @@ def sacrifice_for(
             groups.setdefault(content_of(index), []).append(index)
 
     def value(group: list[Record]) -> tuple[int, ...]:
-        is_protected = any(index.key in protections for index in group)
-        return (1, *progress_of(group[0])) if is_protected else (0,)
+        if any(index.key in protections for index in group):
+            return (1, *progress_of(group[0]))
+        return 0, max(starts.get(index.key, -1) for index in group)
 
     leaving: list[Record] = []
     for group in sorted(groups.values(), key=value):
@@ -150,7 +152,7 @@ def retirements_for(writer: EpochWriter, policy: KeepPolicy, sacrifice: Sacrific
 
 def _outranks(kept: Kept, is_ahead: bool) -> bool:
     if kept.rule is Rule.PROTECTED:
-        return is_ahead
+        return is_ahead and not kept.start
     return kept.rule in (Rule.CURRENT, Rule.HELD)
 
 

@@ -1,4 +1,4 @@
-"""Chooses the multi-host saves that a run keeps besides its last ones: by hold, after a regression, and by age.
+"""Chooses the multi-host saves that a run keeps besides its last ones: by hold, regression, start and age.
 
 The saves of one step, such as `model/step-6` and `optimizer/step-6`, are one checkpoint, and stay together.
 """
@@ -15,8 +15,9 @@ from protocol.holds import Cause, Hold
 from protocol.shares.saves import Save
 from protocol.steps import is_behind, series_key, step_of
 from protocol.streams import holding, keeping
-from protocol.streams.keeping import Kept, Point, Protected, Rule
+from protocol.streams.keeping import Authorship, Kept, Point, Protected, Rule
 from protocol.streams.save_order import by_series, run_of
+from protocol.streams.starts import starts_in
 from protocol.streams.view import StreamView
 from protocol.streams.watch_retention import wants_age_rule
 from protocol.values import Record
@@ -42,7 +43,8 @@ def progress_of(save: Save) -> tuple[int, int]:
 
 
 def point_of(save: Save, head: Record) -> Point:
-    return Point(head, checkpoint_of(save), save.time_ms, progress_of(save), save.trained)
+    attempt = Authorship(save.terms.job, save.job_ms, save.job_saves)
+    return Point(head, checkpoint_of(save), save.time_ms, progress_of(save), save.trained, attempt)
 
 
 def cause_between(before: Save, after: Save) -> Cause | None:
@@ -77,7 +79,10 @@ class SaveHistory:
         self._holds = [hold for hold in view.retirements.holds_below(run) if _key_of(hold) in self.points]
         self._protected = self._protections()
         self._aged, self._last = self._aged_points(), self._last_checkpoints()
-        self._extra = keeping.choose(self._protected, self._aged, self._last, self._now_ms, self.is_durable)
+        starts = []
+        for series in sorted(self._series, key=lambda series: -series[0].trained):  # `last` comes before `best`
+            starts += starts_in(view, [self.points[save.key] for save in series])
+        self._extra = keeping.choose(self._protected, self._aged, self._last, self._now_ms, self.is_durable, starts)
 
     def kept(self) -> dict[tuple[str, str], Kept]:
         """Return the strongest rule for each save that a hold, a protection or its age keeps, by the save's key."""
@@ -86,11 +91,12 @@ class SaveHistory:
         kept = {}
         for key, point in self.points.items():
             if (each := extra.get(point.content)) is not None:
-                kept[key] = Kept(point.index, each.rule, each.until_ms, each.hold)
+                kept[key] = Kept(point.index, each.rule, each.until_ms, each.hold, each.start)
         for hold in self._holds:
             if hold.cause == Cause.HANDED_OVER and hold.is_active(self._now_ms):
                 handed_over = Kept(self.points[_key_of(hold)].index, Rule.PROTECTED, hold.until_ms, hold)
-                kept.setdefault(_key_of(hold), handed_over)
+                if kept.setdefault(_key_of(hold), handed_over).start:
+                    kept[_key_of(hold)] = handed_over
             if hold.label and hold.is_active(self._now_ms):
                 kept[_key_of(hold)] = Kept(self.points[_key_of(hold)].index, Rule.HELD, 0, hold)
         return kept

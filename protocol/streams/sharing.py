@@ -25,7 +25,17 @@ from protocol.holds import Cause
 from protocol.names import check_name
 from protocol.placement.lanes import filter_of
 from protocol.shares.records import HOST_NUMBERS, InvalidShareError, Job, Share, host_of, is_shared
-from protocol.shares.saves import ANCESTRY, CAUSE, GENERATION, GENERATION_MAX, TRAINED, WATCH_GENERATION, Save
+from protocol.shares.saves import (
+    ANCESTRY,
+    CAUSE,
+    GENERATION,
+    GENERATION_MAX,
+    JOB_MS,
+    JOB_SAVES,
+    TRAINED,
+    WATCH_GENERATION,
+    Save,
+)
 from protocol.streams import save_order
 from protocol.streams.view import StreamView
 from protocol.streams.writer import MODE, MissingPartsError, TooManyPartsError
@@ -167,17 +177,24 @@ class ShareWriter:
         if not save_order.is_run(run):
             return ancestry
         watch_generation = save_order.watch_generation(view.snapshots(run))
-        ancestry += ((WATCH_GENERATION, watch_generation), (TRAINED, self._trained_before(known) + 1))
+        ancestry += ((WATCH_GENERATION, watch_generation), *self._counts(known, time_ms))
         return (*ancestry, (CAUSE, str(self._cause))) if self._cause else ancestry
 
-    def _trained_before(self, known: Sequence[Save]) -> int:
-        """Return the number of saves in the series that this one builds on."""
+    def _counts(self, known: Sequence[Save], time_ms: int) -> Meta:
+        """Count this save among those of its training and of its job, within its series."""
         series = save_order.series_name(self.name)
         earlier = (save for save in known if save.trained and save_order.series_name(save.name) == series)
         last = next(earlier, None)
-        if last is None or (self._cause == Cause.NOT_RESUMED and last.terms.job != self.job.id):
-            return 0
-        return min(last.trained, GENERATION_MAX)
+        trained = 0
+        job_saves = 0
+        job_ms = time_ms
+        if last is not None and last.terms.job == self.job.id:
+            trained = last.trained
+            job_saves = min(last.job_saves, GENERATION_MAX)
+            job_ms = last.job_ms
+        elif last is not None and self._cause != Cause.NOT_RESUMED:
+            trained = last.trained
+        return (TRAINED, min(trained, GENERATION_MAX) + 1), (JOB_SAVES, job_saves + 1), (JOB_MS, job_ms)
 
     def _ordered_ms(self, saved_ms: int) -> int:
         """Return the time that orders a share in its generation: this host's, plus the lead of the clocks it has seen.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import takewhile
@@ -42,6 +42,8 @@ class Summary:
     partial: int = 0  # 1 if the directory had more changes than one snapshot could take
     keep_last: int = 0
     private_to: str = "*"  # the user ids that own content which not everybody could read; "*" if there are many
+    attempt_ms: int = 0  # when the attempt that wrote it began, which also identifies the attempt
+    attempt_saves: int = 0  # the saves of that attempt so far
 
     @staticmethod
     @lru_cache(maxsize=4096)  # each pruning reads every kept snapshot many times
@@ -54,6 +56,11 @@ class Summary:
         """Return the fields that differ from their defaults, and those that released nodes read directly."""
         default = asdict(Summary())
         return tuple((key, value) for key, value in asdict(self).items() if value != default[key] or key in _ALWAYS)
+
+    def in_attempt(self, attempt_ms: int, before: Summary) -> Summary:
+        """Add the fields that describe the writer's attempt. `before` is the previous snapshot."""
+        earlier_saves = before.attempt_saves if before.attempt_ms == attempt_ms else 0
+        return replace(self, attempt_ms=attempt_ms, attempt_saves=earlier_saves + (self.save != before.save))
 
     def allows(self, user: int) -> bool:
         """Whether a user of the socket may read the snapshot. The id is 0 for root and the agent's user."""

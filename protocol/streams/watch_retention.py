@@ -15,8 +15,9 @@ from protocol.composites import Position, position_of
 from protocol.events import Declare
 from protocol.holds import Cause, Hold
 from protocol.streams import holding, keeping, order
-from protocol.streams.keeping import HOUR_MS, Kept, Point, Protected, Rule
+from protocol.streams.keeping import HOUR_MS, Authorship, Kept, Point, Protected, Rule
 from protocol.streams.regressions import regressions_in
+from protocol.streams.starts import starts_in
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
 from protocol.values import Record
@@ -58,6 +59,7 @@ class WatchPolicy:
         self._durable: dict[str, bool] = {}
         self._current = order.snapshots_of(view, stream)[:1]
         self.protected = self._protected(suspects)
+        self._starts = starts_in(view, resumable_points(history))
 
     def __call__(self, history: Sequence[Record]) -> list[Record]:
         return [kept.index for kept in self.explain(history)]
@@ -68,7 +70,8 @@ class WatchPolicy:
         saves = last_saves(history, count)
         recent = {content_of(index) for index in (*history[:1], *saves)}
         aged = [*history[:1], *(index for index in history[1:] if keeps_by_age(index, history[0]))]
-        extra = keeping.choose(self.protected, list(map(point_of, aged)), recent, self._now_ms, self._is_durable)
+        points = list(map(point_of, aged))
+        extra = keeping.choose(self.protected, points, recent, self._now_ms, self._is_durable, self._starts)
         return [
             *(Kept(index, Rule.CURRENT) for index in self._current),
             *self._held(),
@@ -200,7 +203,22 @@ def _same_step(protected: Protected, index: Record) -> bool:
 
 
 def point_of(index: Record) -> Point:
-    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), Summary.of(index).trained)
+    """Describe a snapshot. A release that states no attempts counts as one attempt with all the saves."""
+    summary = Summary.of(index)
+    saves = summary.attempt_saves if summary.attempt_ms else summary.trained
+    attempt = Authorship(summary.attempt_ms, summary.attempt_ms, saves)
+    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), summary.trained, attempt)
+
+
+def resumable_points(history: Sequence[Record]) -> list[Point]:
+    """Return each attempt's snapshots with a checkpoint. If spore has recognized none, any file may be one."""
+    described = [(index, Summary.of(index)) for index in history]
+    saving = {summary.attempt_ms for _, summary in described if summary.checkpoint}
+    points = []
+    for index, summary in described:
+        if summary.checkpoint or (summary.files and summary.attempt_ms not in saving):
+            points.append(point_of(index))
+    return points
 
 
 def content_of(index: Record) -> Hashable:

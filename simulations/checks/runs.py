@@ -1,6 +1,7 @@
 """The oracle's rules for the history of a run. It knows the true step of every checkpoint, and reads the disks.
 
 - The best progress that was reported durable stays restorable for seven days.
+- So do the start of the newest attempt and the end of the longest, unless a newer save needs their space.
 - Every node chooses the snapshot that the last successful attempt ended with, or one of a later attempt.
 - An attempt that has caught up with the cluster loses its lease only to a later one that has too.
 - A held snapshot stays whole.
@@ -71,6 +72,8 @@ class RunSnapshot:
     content: Content
     digests: tuple[Digest, ...]  # the last is its index's
     parent: RunSnapshot | None
+    time_ms: int
+    saves: int  # of its attempt so far
 
     def lineage(self) -> Iterator[RunSnapshot]:
         each: RunSnapshot | None = self
@@ -95,6 +98,7 @@ class RunRules:
         self.replaced: dict[str, str] = {}  # the token that each one found in the lease, also if it never began
         self.held: dict[str, RunSnapshot] = {}  # by label
         self.wanted: list[RunSnapshot] = []  # those that a user ever asked to hold
+        self.gave_way: set[str] = set()  # the indexes that a writer has retired for lack of space
         self.skipped_ms = 0  # the time that has passed without events
         self._protected_ms = WEEK_MS - clock_error_ms
         self._best: RunSnapshot | None = None
@@ -121,9 +125,10 @@ class RunRules:
         self, name: str, attempt: TrueAttempt, content: Content, digests: tuple[Digest, ...], parent: Record | None
     ) -> None:
         self.parts.committing(name, attempt.node, digests, "")
-        self.snapshots[name] = RunSnapshot(
-            name, attempt, content, digests, self.snapshots[parent.name] if parent else None
-        )
+        before = self.snapshots[parent.name] if parent else None
+        saves = before.saves if before and before.attempt is attempt else 0
+        saves += not set(content.saves) <= set(before.content.saves if before else ())
+        self.snapshots[name] = RunSnapshot(name, attempt, content, digests, before, self._now_ms(), saves)
 
     def counted_as_durable(self, index: Record) -> None:
         """Note that a writer takes its snapshot as durable. `succeeded` checks it again before a user is told."""
@@ -220,7 +225,32 @@ class RunRules:
         losses = (len({store for _, store in oracle.destroyed.get(digest, ())}) for digest in snapshot.digests)
         return max(losses) >= oracle.fleet.routing.min_copies
 
+    def _required_starts(self) -> list[RunSnapshot]:
+        """Return the start of the newest attempt, and the end of the longest if the run descends from that.
+
+        A writer that was cut off may have gone on after such a snapshot, and cannot know that it is a start.
+        """
+        floor = self._floor
+        if floor is None or self.intruder or floor.attempt is not next(reversed(self.attempts.values())):
+            return []
+        lineage = list(floor.lineage())
+        last = {each.attempt: each for each in self.snapshots.values() if each.attempt is not floor.attempt}
+        newest = next((each for each in lineage if each.attempt is not floor.attempt), None)
+        longest = max(last.values(), key=lambda each: each.saves, default=None)
+        return [each for each in (newest, longest) if each and each in lineage and last[each.attempt] is each]
+
+    def _check_starts(self) -> None:
+        for start in self._required_starts():
+            is_due = self.parts.snapshots[start.name].promised and self._now_ms() < start.time_ms + self._protected_ms
+            if not is_due or not start.content.saves or self._is_deleted(start) or self._is_restorable(start):
+                continue
+            equals = [each for each in self.snapshots.values() if {*start.content.saves} <= {*each.content.saves}]
+            if not any(self._is_restorable(e) or self._is_destroyed(e) or e.name in self.gave_way for e in equals):
+                self.gave_way.add(start.name)  # one report is enough
+                self.oracle.violation(f"an attempt started from {start}, which cannot be restored")
+
     def check(self) -> None:
+        self._check_starts()
         for label, snapshot in list(self.held.items()):
             if not self._is_restorable(snapshot) and not self._is_destroyed(snapshot):
                 del self.held[label]  # one report is enough

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from random import Random
 from typing import Protocol
@@ -34,6 +34,7 @@ class Start(Enum):
     RESUMES = auto()
     IGNORES_CHECKPOINT = auto()  # it starts from step 0 beside the restored files
     CLEARS_DIRECTORY = auto()
+    FAILS_TO_LOAD = auto()  # it reads the checkpoint and starts from step 0; only a test plans this
 
 
 class End(Enum):
@@ -153,6 +154,7 @@ class Attempt:
         run, space, command = self.run, self.space, self.plan.command
         generation = order.next_generation(self.view, self.rules.stream, self.tenure.term)
         space.terms = Summary(attempt.token, "", generation, command, path="/out", keep_last=run.keep_last)
+        space.terms = replace(space.terms, attempt_ms=self.node.clock_ms())
         space.attempt, space.ignores_checkpoint = attempt, False
         space.lies = self.plan.end is End.DESTROYS_HISTORY
         watch = RunWatch(self.node, space, run.layout, self.rules, run.random)
@@ -171,6 +173,7 @@ class Attempt:
         restored = newest_save(space.content)
         step = restored.step if restored and resumes else 0
         is_blind = run.layout.numbered and run.random.random() < 0.5  # some file systems report no reads
+        is_blind |= plan.start is Start.FAILS_TO_LOAD
         space.ignores_checkpoint = bool(space.content.saves) and not resumes and not is_blind
         self.node.count_hit(f"run_{plan.start.name.lower()}")
         if plan.start is Start.CLEARS_DIRECTORY:

@@ -143,6 +143,7 @@ class RunWatch:
             keep_last=terms.keep_last,
         )
         summary = replace(summary, trained=regressions.trained_after(before, summary, cause))
+        summary = summary.in_attempt(terms.attempt_ms, before)
         return exaggerated(summary) if self.space.lies else summary
 
     # --- pruning ---
@@ -189,6 +190,7 @@ class RunWatch:
             return
         self.node.count_hit("run_made_space")
         leaving = sacrifice.snapshots
+        self.rules.gave_way.update(index.name for index in leaving)
         accepted((yield [holding.released(hold) for hold in sacrifice.protections]))
         accepted((yield making_space.retirements_for(self.writer, policy, sacrifice)))
         earlier = [index for index in leaving if not self.writer.has_written(index)]

@@ -103,7 +103,7 @@ class Runs:
         last = self.attempts[-1].plan
         if random.random() < REPEAT_CHANCE and last.end is not End.IS_CUT_OFF:
             return last
-        start = random.choices(list(Start), (5, 3, 2))[0]
+        start = random.choices(list(Start), (5, 3, 2, 0))[0]
         end = random.choices(list(End)[:-1], (8, 3, 3, 2, 1) if self.options.busy_ms < LONG_MS else (3, 1, 1, 4, 4))[0]
         command = "other" if random.random() < 0.15 else "train"
         if end is End.IS_CUT_OFF:

@@ -141,9 +141,8 @@ def test_a_run_moves_between_guests(tmp_path: Path) -> None:
         options = ("--name", name, "--dir", outputs, "--keep-last", "1", "--data-dir", str(fleet.nodes[node].folder))
         return spore("run", *options, "--", sys.executable, "-c", TRAINER, outputs)
 
-    def writers(node: str) -> list[tuple[str]]:
-        files = "name LIKE 'spore-%/watch/run7/%' AND name NOT LIKE '%/spore-output-%'"
-        return selected(fleet, node, f"SELECT DISTINCT origin FROM records WHERE {files}")
+    def rules(node: str) -> list[str]:
+        return [row["rule"] for row in fleet.ask(node, "snapshots", name="run7")]
 
     with running(PAIR) as fleet:
         token = guest_token(fleet, "--write", "run7/*", "--quota", "60MiB")  # too small for two vocabularies
@@ -163,7 +162,7 @@ def test_a_run_moves_between_guests(tmp_path: Path) -> None:
         fleet.spore("b", "restore", "run7", str(tmp_path / "restored"))
         assert (tmp_path / "restored/last.pt").read_bytes()[:1] == b"3"
         assert (tmp_path / "restored/vocabulary.bin").read_bytes() == b"v" * (40 << 20)
-        fleet.until(lambda: writers("a") == writers("b") == [("gpu2",)], "the first guest's snapshots are pruned")
+        fleet.until(lambda: rules("a") == rules("b") == ["current", "protected", "protected"], "only the starts stay")
         fleet.until(lambda: "finished" in fleet.spore("a", "runs").stdout, "a hears that the run has finished")
 
 

@@ -136,3 +136,9 @@ def test_a_declined_checkpoint_is_kept_when_it_is_overwritten(run: Run, earlier_
     run.attempt("last.ckpt")
     run.attempt(f"{earlier_call} !{DECLINED} train last.ckpt")
     assert "last.ckpt" in run.kept("protected")
+
+
+def test_a_checkpoint_that_the_command_reads_and_overwrites_is_kept_without_a_warning(run: Run) -> None:
+    run.attempt("last.ckpt", "--keep-last", "1")
+    assert "warning" not in run.attempt("<last.ckpt last.ckpt", "--keep-last", "1")
+    assert run.kept("protected") == ["last.ckpt"]

@@ -134,7 +134,7 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(flee
     said = train(machine, "zero", 5)
     assert "saved without reading the restored checkpoint" in said
     (command,) = re.findall(r"stop this run and use: (.*)", said)
-    (row,) = (row for row in listed(machine, "zero") if row["rule"] == "protected")
+    (row,) = (row for row in listed(machine, "zero") if "without reading" in row["kept"])
     assert (row["snapshot"], round((row["kept_until"] - row["time"]) / 86_400)) == (before[0]["snapshot"], 7)
     known_everywhere(fleet, machine, "zero")
     assert row["snapshot"] in fleet.spore("keeper-1", "restore", "zero", "--list").stdout
@@ -159,7 +159,7 @@ def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(fleet, m
     assert step_in(tmp_path / "then") == 2
     fleet.spore("keeper-1", "restore", "held", "--release", "paper")
     train(machine, "held", 1, resume=True)
-    assert len(listed(machine, "held")) == 1
+    assert [row["rule"] for row in listed(machine, "held")] == ["current", "protected", "protected"]  # two starts
 
 
 def test_a_name_is_not_taken_silently(fleet, machine, tmp_path):

@@ -35,7 +35,7 @@ def test_the_largest_summary_fits_into_a_record() -> None:
     owners = owners_text("", set(range(4 * 10**9, 4 * 10**9 + 8)))
     summary = Summary(
         *("0" * 16, "0" * 16, number, command_of(["x" * 99] * 2), 10**9, 10**9, 10**9, path, 10**9, 10**15, 10**9),
-        *(path, 10**18, 10**15, 1, 1_000, owners),
+        *(path, 10**18, 10**15, 1, 1_000, owners, 10**13, 10**9),
     )
     assert len(summary.meta()) == len(fields(Summary))
     assert sum(len(f"{key}{value}".encode()) for key, value in summary.meta()) <= 780

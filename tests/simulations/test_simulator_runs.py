@@ -72,3 +72,15 @@ def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
             assert len(records) - of_snapshots <= 10 + 3 * world.env.bites["run_started"]
     assert len({save for each in world.runs.rules.snapshots.values() for save in each.content.saves}) >= 1_000
     assert world.oracle.violations == []
+
+
+@pytest.mark.parametrize("keeps_starts", [True, False])
+def test_a_crash_loop_that_nothing_detects_leaves_the_good_save(keeps_starts: bool, monkeypatch) -> None:
+    if not keeps_starts:
+        monkeypatch.setattr("protocol.streams.watch_retention.starts_in", lambda *_: [])
+    monkeypatch.setattr("simulations.workloads.runs.SKIP_CHANCE", 0)
+    world = scripted()
+    world.runs.layout = Layout(False, 1, SAVE_BYTES)
+    play(world, [Plan(Start.RESUMES, 8, End.SUCCEEDS), *[Plan(Start.FAILS_TO_LOAD, 2, End.FAILS)] * 8])
+    assert bool(world.oracle.violations) is not keeps_starts
+    assert ("an attempt started from" in str(world.oracle.violations)) is not keeps_starts

@@ -165,8 +165,8 @@ class RunsHandler:
             raise ApiError(reason_of(error)) from error
 
     async def run_started(self, name: str, user: int) -> Empty:
-        """Note that a command starts next. Until it has read the restored checkpoint, a save is a regression."""
-        await self.agent.watches.find(name, user).expect_command(Choice(), SCAN_SECONDS)
+        """Note that a command starts next, so that the snapshot which it starts from is protected."""
+        await self.agent.watches.find(name, user).begin_command(SCAN_SECONDS)
         return {}
 
     async def run_report(self, run: str, token: str, command_line: str, checkpoint: str, user: int) -> Empty:

@@ -78,12 +78,12 @@ def test_the_save_before_a_regression_stays_for_seven_days(steps, facts, cause):
     run.save("first", 9, 10)
     run.save("second", *steps, **facts)
     run.save("third", 20, size=facts.get("size", 1_000))
-    assert run.kept() == [("20", Rule.CURRENT), ("10", Rule.PROTECTED)]
+    assert run.kept() == [("20", Rule.CURRENT), (str(steps[-1]), Rule.PROTECTED), ("10", Rule.PROTECTED)]
     assert [hold.cause for hold in run.view.retirements.holds_below(RUN)] == [cause]
     assert save_retention.kept_history(run.view, RUN) == run.saves()[1:]
     run.wait(PROTECTED_MS - HOUR_MS)
     run.prune()
-    assert len(run.saves()) == 2
+    assert len(run.saves()) == 3
     run.wait(HOUR_MS)
     run.prune()
     assert run.kept() == [("20", Rule.CURRENT)]
@@ -137,7 +137,7 @@ def test_a_rollback_makes_a_checkpoint_the_newest_until_the_next_save():
     run.post(save_rollback.to_saves(run.view, RUN, run.named("model/step-5")))
     assert [name[-1] for name, _ in run.kept()] == ["5", "5", "6", "6"]
     run.save("second", *(f"{folder}/step-{step}" for step in (7, 8) for folder in ("model", "optimizer")))
-    assert [name[-1] for name, _ in run.kept()] == ["8", "8", "7", "7", "6", "6"]
+    assert [name[-1] for name, _ in run.kept()] == ["8", "8", "7", "7", "5", "5", "6", "6"]
 
 
 def test_a_rollback_outranks_later_snapshots_and_one_to_a_snapshot_abandons_the_saves():

@@ -1,0 +1,91 @@
+"""The snapshots that attempts started from stay, although nothing shows a regression. Steps only rise here."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol.streams import making_space
+from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
+from protocol.streams.summary import Summary
+from tests.protocol.core import test_guest_history, test_history, test_save_history
+from tests.support import histories
+
+CRASH_LOOPS = [([8], [1] * 12), ([2], [2] * 8), ([8], [5, 4, 3, 2, 1]), ([9, 8, 7, 6, 5, 5], [1] * 6)]
+
+
+def attempts(run, *lengths, every_ms=0):
+    for saves in lengths:
+        run.bench.now_ms += 1
+        if run.writer.head:
+            run.move_to(run.writer.head)
+        run.snapshot(attempt_ms=run.bench.now_ms, attempt_saves=0)
+        for count in range(1, saves + 1):
+            run.summary = replace(run.summary, attempt_saves=count)
+            run.train(run.summary.save + 1, every_ms=every_ms)
+
+
+@pytest.mark.parametrize(("good", "crashes"), CRASH_LOOPS)
+def test_a_crash_loop_leaves_the_save_before_it_and_the_newest_start(good, crashes):
+    run = test_history.Run(keep_last=1)
+    attempts(run, *good, *crashes)
+    assert {sum(good), sum(good + crashes[:-1])} <= {*run.steps()}
+    assert len(run.steps()) == 1 + EXTRA_MAX
+
+
+@pytest.mark.parametrize(("good", "crashes"), CRASH_LOOPS)
+def test_a_crash_loop_of_jobs_leaves_the_save_before_it_and_the_newest_start(good, crashes):
+    run = test_save_history.Run()
+    for job, saves in enumerate(good + crashes):
+        run.save(f"job {job}", *["last"] * saves)
+    assert {sum(good), sum(good + crashes[:-1])} <= {save.trained for save in run.saves()}
+    assert len(run.saves()) == 1 + EXTRA_MAX
+
+
+def test_the_seven_days_begin_with_the_last_attempt_that_started_from_a_save():
+    run = test_history.Run(keep_last=1)
+    attempts(run, 3, 0)
+    run.bench.now_ms += 30 * DAY_MS
+    attempts(run, 0, 2, every_ms=3 * DAY_MS)
+    assert run.steps() == [3, 5]
+    run.train(6, every_ms=DAY_MS)
+    assert run.steps() == [6]
+
+
+def test_a_start_without_copies_stays_with_the_durable_save_before_it():
+    run = test_history.Run(keep_last=1)
+    attempts(run, 2)
+    run.train(3, durable=False)
+    run.summary = replace(run.summary, attempt_ms=run.bench.now_ms + 1)
+    run.train(4, 5, 6)
+    assert run.steps() == [2, 3, 6]
+
+
+def test_frequent_preemptions_leave_a_save_that_is_an_hour_older():
+    run = test_history.Run()
+    attempts(run, *[2] * 20, every_ms=HOUR_MS // 10)
+    assert any(20 <= step <= 30 for step in run.steps())
+
+
+def test_starts_give_way_to_the_newest_save_last_even_if_they_are_ahead_of_it():
+    run = test_history.Run()
+    attempts(run, 5, 2, 3)
+    run.snapshot(durable=False, save=11, step=1, checkpoint="other-1.pt")
+    policy, history = run.policy()
+    kept = policy.explain(history)
+    gone = []
+    while sacrifice := making_space.sacrifice_for(run.view, history, kept, making_space.Shortage(frozenset(), True)):
+        gone += [Summary.of(index).step for index in sacrifice.snapshots]
+        history = [index for index in history if index not in sacrifice.snapshots]
+        kept = [each for each in kept if each.index not in sacrifice.snapshots]
+    assert gone[-3:] == [9, 7, 5]
+
+
+def test_a_guest_retires_a_start_only_if_its_quota_is_full():
+    run = histories.Run(replace(histories.SCOPE, quota_bytes=8_000))
+    for step, attempt_ms in ((1, 1), (2, 1), (3, 2), (4, 2)):
+        newest = run.save(step, keep_last=1, attempt_ms=attempt_ms)
+    test_guest_history.keep_only(run, newest)
+    assert run.steps() == [4, 2]
+    test_guest_history.exceed_quota(run)
+    test_guest_history.keep_only(run, newest)
+    assert run.steps() == [4]
