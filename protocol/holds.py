@@ -30,34 +30,28 @@ class Cause(StrEnum):
 
     STEP_FELL = "step_fell"
     NOT_RESUMED = "not_resumed"
-    UNOBSERVED = "unobserved"
-    UNCONFIRMED = "unconfirmed"
-    RENUMBERED = "renumbered"
     NEWEST_DELETED = "newest_deleted"
     SHRANK = "shrank"
     MOUNT_CHANGED = "mount_changed"
     STARTED_AGAIN = "started_again"
-    NAME_TAKEN = "name_taken"
     ABANDONED = "abandoned"
     ROLLED_BACK = "rolled_back"
     HANDED_OVER = "handed_over"  # no sign of a mistake, so it is not announced and does not count against the bound
     DELETED = "deleted"
 
 
-# Correct runs cause these too, so the snapshot is protected without a warning.
-PRECAUTIONS = (Cause.UNOBSERVED, Cause.UNCONFIRMED, Cause.RENUMBERED, Cause.NEWEST_DELETED, Cause.NAME_TAKEN)
+# Correct runs cause these too, so the snapshot is protected without a warning. Only 0.4.0 writes the last two.
+PRECAUTIONS = (Cause.NEWEST_DELETED, "unobserved", "name_taken")
 
 _EXPLANATIONS: dict[str, str] = {
     Cause.STEP_FELL: "the step fell",
     Cause.NOT_RESUMED: "the command saved without reading the restored checkpoint",
-    Cause.UNOBSERVED: "the agent could not see whether the command read the restored checkpoint",
-    Cause.UNCONFIRMED: "the command may not have continued from the newest checkpoint",
-    Cause.RENUMBERED: "the command resumed, and then saved under a lower number",
+    "unobserved": "the agent could not see whether the command read the restored checkpoint",
     Cause.NEWEST_DELETED: "the command deleted its newest checkpoint",
     Cause.SHRANK: "half of the data or all checkpoints disappeared",
     Cause.MOUNT_CHANGED: "the directory or a mount in it was replaced",
     Cause.STARTED_AGAIN: "the finished run started again",
-    Cause.NAME_TAKEN: "the run continued with another directory or command line",
+    "name_taken": "the run continued with another directory or command line",
     Cause.ABANDONED: "the run continued from an earlier snapshot",
     Cause.ROLLED_BACK: "a user went back to it",
     Cause.HANDED_OVER: "a guest continued the run",

@@ -565,7 +565,7 @@ ROUTES: Mapping[str, Route] = {
             "job": _WORD,  # the id of a job with several hosts
         },
     ),
-    # Scans the directory. A later save is a regression unless the checkpoint was read first.
+    # Scans the directory. The resulting snapshot is protected as the start of the command.
     "run_started": Route("runs", {"name": _TEXT}, takes_user=True),
     # Records that the lease's holder starts its command now.
     "run_report": Route(

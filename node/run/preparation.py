@@ -178,7 +178,7 @@ class Preparation:
             self._held.ownership.acquire(options.name, options)
         start = self._agreement.restore_together(rendezvous, job)
         self._tidy()
-        self.observe(start, is_first_host=job.host == 0)  # the watch of a job observes the reads from its beginning
+        self.observe(start, is_first_host=job.host == 0)
         job_terms = asdict(job) | {"resumes": start.checkpoint, "again": self._starts_again}
         name = watch_name(options.name, job.host)
         self._watch(options.folder, name, start.continued, job=job_terms, series=options.name)

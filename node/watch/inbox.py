@@ -27,7 +27,6 @@ class Inbox:
     def __init__(self) -> None:
         self.requests: list[Request] = []
         self.is_stopping = False  # the thread of an update reads this too
-        self.missed_command_start = False  # a command has started before its request was served
         self._wake = asyncio.Event()
 
     def submit(self, request: Request) -> None:

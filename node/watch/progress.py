@@ -7,10 +7,9 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from node.ingest.checkpoints.names import is_log
-from node.ipc import runs
 from node.watch.checkpoint_globs import matches
 from node.watch.paths import with_parents
-from node.watch.read_probe import Expectation, ReadProbe, Verdict, state_among
+from node.watch.read_probe import Expectation, ReadProbe, state_among
 from node.watch.registry import Registration
 from node.watch.terms import Choice
 from node.watch.update import Update
@@ -30,8 +29,9 @@ class _Changes:
     """The events since the last snapshot."""
 
     saved: bool = False  # the listing has a new checkpoint
-    verdict: Verdict | None = None  # at the last save, unless that had only a run's settings
-    follows_decline: bool = False  # the first save since automatic resume declined a checkpoint
+    has_started_over: bool = False  # the command has saved without having read its checkpoint
+    may_fall: bool = False  # the first save since the command passed over the newest checkpoint on purpose
+    is_renumbered: bool = False  # the command has resumed, and then saved under a lower number
     rewriting: Collection[str] = ()  # the series in which a listed checkpoint is being overwritten
     replaced: bool = False  # the directory has another device or inode
     earlier: Mapping[str, Saved] = field(default_factory=dict)  # the checkpoints of that snapshot
@@ -48,9 +48,8 @@ class Progress:
         self._highest_numbers = known
         self._registration = registration
         self._probe = probe
-        self._has_noted_decline = False
+        self._has_diverged = False  # it has loaded another checkpoint, or automatic resume has declined the newest
         self._may_warn = False  # the command was given a checkpoint, and has not been found to start over
-        self.awaits_read = registration.awaits_read  # the command has neither loaded its checkpoint nor saved
         index = listing.index
         self.checkpoints = {path: Saved(ns, index.depths.get(path, 0)) for path, ns in index.checkpoints.items()}
         self._changes = _Changes(earlier=self.checkpoints)
@@ -72,7 +71,7 @@ class Progress:
     def expect_read(self, choice: Choice, pending: Collection[str] = ()) -> None:
         """Begin to observe which checkpoint the command loads. The agent still has to read the `pending` paths.
 
-        Without a choice, as in a run's further directory, the newest checkpoint is observed to protect the history.
+        Without a choice, as in a run's further directory, the newest checkpoint is observed to explain a lower step.
         """
         files = {path: self._checkpoint_with(path, choice.checkpoint) for path in choice.files}
         chosen = next(iter(files.values()), self.newest())
@@ -86,9 +85,8 @@ class Progress:
         unread = {files[path] for path in files if any(top in pending for top in ("", *with_parents(path)))}
         observed = {path: checkpoint for path, checkpoint in files.items() if unread.isdisjoint((chosen, checkpoint))}
         self._probe.expect(Expectation(chosen, observed, equivalents, self.checkpoints if choice.uses_depths else {}))
-        self.awaits_read = bool(self.checkpoints)
         is_first_host = not (self._registration.job or {}).get("host")  # the others may get the state from it
-        self._may_warn = self.awaits_read and bool(choice.files) and is_first_host
+        self._may_warn = is_first_host and bool(self.checkpoints and choice.files)
 
     def _checkpoint_with(self, file: str, chosen: str | None) -> str:
         """Return the checkpoint that a file belongs to: the chosen one, a listed one, or else the file itself."""
@@ -121,12 +119,10 @@ class Progress:
         globs = self._registration.checkpoint_globs
         selected = [path for path in saves if not globs or matches(globs, path)]
         verdict = self._probe.judge(sorted(selected, key=index.checkpoints.__getitem__))
-        if verdict.is_newest:
-            self.awaits_read = False
         if update.saved and not (saves and all(map(is_setting, saves))):
-            self._changes.verdict = verdict
-            if self._probe.is_declined and not self._has_noted_decline:
-                self._has_noted_decline = self._changes.follows_decline = True
+            self._changes.has_started_over = self._probe.is_mistake(verdict)
+            if not self._has_diverged:
+                self._has_diverged = self._changes.may_fall = self._probe.is_declined or verdict.is_alternative
         if saves or len(before) != len(index.checkpoints):
             at_start = self._probe.expected.known if self._probe.expected else {}  # one may be unlisted for a while
             self.checkpoints = resuming.with_depths(index.checkpoints, {**at_start, **before}, self._probe.descent)
@@ -138,17 +134,9 @@ class Progress:
         There are three: the command saved without having read its checkpoint, the step is lower than before, or files
         changed together with a mount. The history before such a snapshot must be protected from pruning.
         """
-        verdict = self._changes.verdict
-        if verdict is not None and verdict.started_over_with is not None and self._may_warn:
-            return Cause.UNCONFIRMED if self._probe.is_declined else Cause.NOT_RESUMED
-        if self._changes.follows_decline:  # an earlier call, or the script itself, may have read the checkpoint
-            return Cause.UNCONFIRMED
+        if self._changes.has_started_over and self._may_warn:
+            return Cause.NOT_RESUMED
         fall = self._fall()
-        if verdict is not None and self.awaits_read:
-            has_loaded_alternative = verdict.state == runs.READ and not verdict.is_late
-            if fall is Cause.STEP_FELL and not has_loaded_alternative:
-                return fall
-            return Cause.UNOBSERVED if verdict.state == runs.UNOBSERVED else Cause.UNCONFIRMED
         has_other_mount = self._changes.replaced or self._listing.remounted
         if has_other_mount and self._has_edits() and fall is not Cause.STEP_FELL:
             return Cause.MOUNT_CHANGED
@@ -167,17 +155,16 @@ class Progress:
         # The next trial of a study overwrites the first checkpoints, and then continues from those.
         overwritten = {path: saved_ns for path, saved_ns in peers_now.items() if path in peers}
         settled = {path: ns for path, ns in peers_now.items() if series_key(path) not in self._changes.rewriting}
-        if regressions.saved_lower_step(peers | overwritten, settled):
+        if regressions.saved_lower_step(peers | overwritten, settled) and not self._changes.may_fall:
             return Cause.STEP_FELL
         previous = self._newest_among(earlier) or ""
         newest = self.newest() or ""
-        if is_behind(newest, previous) and self._registration.is_attempt:
-            # With `save_total_limit=1`, only the best checkpoint stays at the end (transformers/trainer.py).
-            if earlier.get(newest) == now[newest]:
-                return Cause.NEWEST_DELETED
-            return Cause.RENUMBERED if descent.includes(newest) and previous not in peers else None
-        earlier_ns = {path: each.saved_ns for path, each in earlier.items()}
-        return Cause.RENUMBERED if regressions.saved_lower_step(earlier_ns, self._listing.index.checkpoints) else None
+        if not (is_behind(newest, previous) and self._registration.is_attempt):
+            return None
+        # With `save_total_limit=1`, only the best checkpoint stays at the end (transformers/trainer.py).
+        keeps_older = earlier.get(newest) == now[newest]
+        self._changes.is_renumbered = not keeps_older and descent.includes(newest) and previous not in peers
+        return Cause.NEWEST_DELETED if keeps_older or self._has_diverged else None
 
     def _has_edits(self) -> bool:
         """Whether a file other than a log was added, changed or removed. That is assumed if too many were to tell."""
@@ -213,14 +200,11 @@ class Progress:
             step=-1 if step is None else step,
             save_size=checkpoint_bytes // max(1, step_count),
         )
-        return replace(summary, trained=regressions.trained_after(before, summary, cause))
+        return replace(summary, trained=regressions.trained_after(before, summary, cause, self._changes.is_renumbered))
 
     def committed(self) -> None:
-        """Begin to collect the events for the next snapshot. After a save, the command's read is no longer awaited."""
-        verdict = self._changes.verdict
-        if verdict is not None:
-            self.awaits_read = False
-            self._may_warn &= verdict.started_over_with is None
+        """Begin to collect the events for the next snapshot."""
+        self._may_warn &= not self._changes.has_started_over
         self._changes = _Changes(earlier=self.checkpoints)
         self._listing.rewritten.clear()
         self._listing.remounted = False

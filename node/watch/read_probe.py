@@ -1,4 +1,4 @@
-"""Decides whether an attempt's command has resumed. `spore run` and the protection of the history share the verdict."""
+"""Decides whether an attempt's command has resumed. The verdict causes warnings, and ranks checkpoints."""
 
 from __future__ import annotations
 
@@ -37,9 +37,8 @@ class Verdict:
 
     state: str
     checkpoint: str | None = None  # from which it has resumed
-    is_newest: bool = False  # that is the chosen one or an equivalent, and the command had not saved over its series
     started_over_with: str | None = None  # the save that it made before; a later read does not undo that
-    is_late: bool = False  # it has read such a checkpoint only after a save
+    is_alternative: bool = False  # it has resumed from another checkpoint
 
 
 class ReadProbe:
@@ -100,21 +99,29 @@ class ReadProbe:
         if not self._lock.acquire(timeout=BUSY_SECONDS):
             return Verdict(runs.SCANNING)
         try:
-            reads = self._reads
-            expected = self.expected
-            if reads is None or expected is None:
-                return Verdict(runs.UNOBSERVED)
-            reads.poll()
-            if self._first_save is None:
-                in_time = reads.checkpoints - reads.late
-                self._loaded = [path for path in dict.fromkeys(expected.files.values()) if path in in_time]
-                if expected.known:
-                    self.descent = resuming.descent_from(self._loaded, expected.chosen, expected.known)
-                training = (save for save in saves if resuming.is_same_training(save, expected.chosen))
-                self._first_save = next(training, None)
-            return self._verdict(reads, expected)
+            return self.judge_during_update(saves)
         finally:
             self._lock.release()
+
+    def judge_during_update(self, saves: Sequence[str]) -> Verdict:
+        """Like `judge`, for a caller that has the lock, as the update in `during` does."""
+        reads = self._reads
+        expected = self.expected
+        if reads is None or expected is None:
+            return Verdict(runs.UNOBSERVED)
+        reads.poll()
+        if self._first_save is None:
+            in_time = reads.checkpoints - reads.late
+            self._loaded = [path for path in dict.fromkeys(expected.files.values()) if path in in_time]
+            if expected.known:
+                self.descent = resuming.descent_from(self._loaded, expected.chosen, expected.known)
+            training = (save for save in saves if resuming.is_same_training(save, expected.chosen))
+            self._first_save = next(training, None)
+        return self._verdict(reads, expected)
+
+    def is_mistake(self, verdict: Verdict) -> bool:
+        """Whether the command has started over, and spore has not already told the user why."""
+        return verdict.started_over_with is not None and not self.is_declined
 
     def _verdict(self, reads: Reads, expected: Expectation) -> Verdict:
         """Judge the reads so far. A script that trains several models may read the chosen checkpoint after a save."""
@@ -122,14 +129,14 @@ class ReadProbe:
         newest = [path for path in (expected.chosen, *expected.equivalents) if path in read]
         for path in newest:
             if path in self._loaded:
-                return Verdict(runs.READ, path, is_newest=True)
+                return Verdict(runs.READ, path)
         is_undecided = self._started_over_with is None
         if self._first_save is not None and is_undecided:
             for path in self._loaded:
                 if self.is_auto_resumed or resuming.resumes_from(path, expected.chosen, self._first_save):
-                    return Verdict(runs.READ, path)
+                    return Verdict(runs.READ, path, is_alternative=True)
         if newest:
-            return Verdict(runs.READ, newest[0], started_over_with=self._started_over_with, is_late=True)
+            return Verdict(runs.READ, newest[0], started_over_with=self._started_over_with)
         if is_undecided and (reads.is_blind or reads.is_doubtful or self.is_auto_resumed):
             return Verdict(runs.UNOBSERVED if reads.is_blind else runs.DOUBTFUL, next(iter(self._loaded), None))
         self._started_over_with = self._first_save

@@ -63,10 +63,6 @@ class Reads:
         return not self._folders and self._first not in self._read
 
     @property
-    def was_read(self) -> bool:
-        return bool(self.checkpoints)
-
-    @property
     def checkpoints(self) -> set[str]:
         """Those with a file that was read, or is open and may be mapped. An open that truncates it is neither."""
         return self._read | {self._files[path] for path in self._opened - self._written if not self._is_empty(path)}

@@ -132,7 +132,6 @@ class Watches:
         """Stop a running watch. The caller updates its registration."""
         with suppress(StreamError):  # only the last pruning failed
             await asyncio.shield(watch.stop(STOP_SECONDS))
-        self.shares.end_job(watch.registration)
         del self.active[watch.registration.name]
 
     async def _deactivate(self, watch: Watch) -> None:
@@ -224,8 +223,6 @@ class Watches:
             registration.series = series or registration.name
             # Files that changed before this time are not the job's.
             registration.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if job else 0
-            if job is not None:
-                await self.shares.begin_job(registration)  # observes whether the job reads its restored save
             return await self._activate(registration)
 
     async def _watch_again(self, watch: Watch, name: str, keep_last: int, job: dict[str, Any] | None) -> None:
@@ -265,7 +262,6 @@ class Watches:
         registration.command = terms.command if terms else ""
         registration.checkpoint_globs = list(terms.checkpoint_globs) if terms else []
         registration.attempt_ms = context.now_ms() if terms else 0
-        registration.awaits_read = False
         registration.descent = {}
         if terms is not None or registration.generation < order.highest_generation(view, registration.name):
             registration.generation = order.next_generation(view, registration.name, terms.term if terms else 0)

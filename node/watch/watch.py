@@ -175,8 +175,7 @@ class Watch:
     async def expect_command(self, choice: Choice, seconds: float) -> None:
         """Scan, and then observe which checkpoint the command that is about to start reads.
 
-        If the scan takes longer than `seconds`, the command starts anyway, and its reads count as unobserved. A command
-        that saves without such a read has started over, and the earlier snapshots must then be protected from pruning.
+        If the scan takes longer than `seconds`, the command starts anyway, and its reads count as unobserved.
         """
         head = self.writer.head
         has_history = head is not None and bool(Summary.of(head).checkpoint)
@@ -185,9 +184,7 @@ class Watch:
         self._expects_command = True
         request = Request(has_writer_ended=True, choice=choice)
         await self._serve(request, seconds)
-        if request.choice is not None:
-            request.choice = None
-            self._inbox.missed_command_start = has_history
+        request.choice = None
 
     async def begin_command(self, seconds: float) -> None:
         """Scan, and count later snapshots as a new attempt's. Retention then keeps the one that it starts from."""
@@ -210,7 +207,7 @@ class Watch:
         self._probe.is_declined |= is_declined
         verdict = await in_thread(partial(self._probe.judge, saves))
         with suppress(SporeError):
-            await self._remember_command(self.registration.awaits_read and not verdict.is_newest)
+            await self._remember_descent()
         return verdict
 
     async def stop(self, seconds: float) -> None:
@@ -271,7 +268,9 @@ class Watch:
         if registration.job is not None:
             from node.watch.shares.watched import WatchedShares
 
-            snapshotter.store_share = WatchedShares(context, self._shares, registration, access).store_if_share
+            snapshotter.store_share = WatchedShares(
+                context, self._shares, registration, access, self._probe
+            ).store_if_share
         events = EventHints(notifications, snapshotter.rechecks)
         snapshotter.rechecks.read_events = events.read_all
         progress = Progress(listing, self._highest_numbers, registration, self._probe)
@@ -415,9 +414,6 @@ class Watch:
         if not updater.needs_snapshot(update):
             updater.progress.unchanged()
             return
-        if self._inbox.missed_command_start:
-            self._inbox.missed_command_start = False
-            updater.progress.awaits_read = True  # the command may have read its checkpoint before that was watched
         regression = await updater.commit(update)
         self._schedule.note_commit(time.monotonic())
         self.written_at = time.time()
@@ -452,15 +448,13 @@ class Watch:
             if update.partial:  # an old checkpoint that is listed later would pass for the command's save
                 choice = replace(choice, uses_depths=False)
             await in_thread(partial(progress.expect_read, choice, update.pending))
-            request.choice = None
-        await self._remember_command(progress.awaits_read)
+        await self._remember_descent()
 
-    async def _remember_command(self, awaits_read: bool) -> None:
-        """Persist what the command has loaded. A restarted agent then knows that, or that it may have missed a read."""
+    async def _remember_descent(self) -> None:
+        """Persist what the command has loaded, so that a restarted agent gives its saves the same depth."""
         registration = self.registration
         descent = asdict(self._probe.descent) if self._probe.descent.series else {}
-        if (registration.awaits_read, registration.descent) != (awaits_read, descent):
-            registration.awaits_read = awaits_read
+        if registration.descent != descent:
             registration.descent = descent
             await self._save_registry()
 

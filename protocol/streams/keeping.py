@@ -72,7 +72,6 @@ class Point:
     content: Hashable  # equal for snapshots with the same checkpoint; they count once
     time_ms: int
     progress: tuple[int, ...]  # higher is better
-    saves: int = 0  # since the training began, if that is known
     attempt: Authorship = Authorship()
 
 
@@ -93,7 +92,7 @@ class Protected:
     hold: Hold
     recorded: bool
     durable: bool
-    is_extended: bool = False  # `hold` ends later than its record says, or has another cause
+    is_extended: bool = False  # `hold` ends later than its record says
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +128,7 @@ def choose(
     protected and aged ones with the most progress, and the other starts. A snapshot that is not durable displaces none.
     """
     ranked = _distinct(sorted(protected, key=_protection_rank, reverse=True))
-    durable = _with_longest_second([each for each in ranked if each.durable])
+    durable = [each for each in ranked if each.durable]
     regressed = [(each.point, kept_by_protection(each)) for each in durable[:EXTRA_MAX]]
     aged = [each for each in _by_age(points, now_ms, is_durable) if each[0].content not in kept_anyway]
     first = regressed[:PROTECTED_FIRST]
@@ -175,14 +174,6 @@ def _distinct(ranked: Iterable[Protected]) -> list[Protected]:
     for each in sorted(ranked, key=lambda each: not each.durable):
         chosen.setdefault(each.point.content, each)
     return sorted(chosen.values(), key=_protection_rank, reverse=True)
-
-
-def _with_longest_second(ranked: list[Protected]) -> list[Protected]:
-    """Give the second place to the longest training, because a step may be missing or restart in each epoch."""
-    longest = max(ranked, key=lambda each: each.point.saves, default=None)
-    if longest is None or longest is ranked[0]:
-        return ranked
-    return [ranked[0], longest, *(each for each in ranked[1:] if each is not longest)]
 
 
 def kept_by_protection(protected: Protected) -> Kept:

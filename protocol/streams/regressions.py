@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from protocol.holds import Cause
 from protocol.steps import folder_of, is_behind, is_setting, series_key, step_of
-from protocol.streams.summary import Summary, shortened
+from protocol.streams.summary import Summary
 from protocol.values import Record
 
 LOST_FILES_MIN = 2  # one file may be a lock or a marker
@@ -56,9 +56,9 @@ def lost_bytes(before: Summary, after: Summary) -> bool:
 
 def cause_between(before: Summary, after: Summary) -> Cause | None:
     """Return the regression from one snapshot to the next, if there is one."""
-    if step_fell(before, after):
-        has_trained_on = bool(after.command) and after.trained > before.trained > 0
-        return Cause.RENUMBERED if has_trained_on else Cause.STEP_FELL
+    has_trained_on = after.command and after.trained > before.trained > 0  # it resumed, and counts from the start
+    if step_fell(before, after) and not has_trained_on:
+        return Cause.STEP_FELL
     if lost_checkpoints(before, after) or lost_files(before, after) or lost_bytes(before, after):
         return Cause.SHRANK
     return None
@@ -102,24 +102,12 @@ def saved_with(newest: str, checkpoints: Mapping[str, int]) -> list[str]:
     return list(filter(is_included, checkpoints))
 
 
-def trained_after(before: Summary, after: Summary, cause: Cause | None) -> int:
+def trained_after(before: Summary, after: Summary, cause: Cause | None, is_renumbered: bool = False) -> int:
     """Return a snapshot's `trained`. `cause` is the regression that its writer has seen."""
-    has_fallen = step_fell(before, after) and cause is not Cause.RENUMBERED
-    has_restarted = has_fallen or cause in (Cause.NOT_RESUMED, Cause.UNCONFIRMED, Cause.STEP_FELL)
+    has_fallen = step_fell(before, after) and not is_renumbered
+    has_restarted = has_fallen or cause in (Cause.NOT_RESUMED, Cause.STEP_FELL)
     earlier = 0 if has_restarted or not before.checkpoint else before.trained or before.save
     return max(1, earlier + (after.save != before.save)) if after.checkpoint else 0
-
-
-def cause_at_start(before: Summary, path: str, command: str, again: bool) -> Cause | None:
-    """Return the regression that an attempt is by starting, given the snapshot that it continues."""
-    if again:
-        return Cause.STARTED_AGAIN
-    return Cause.NAME_TAKEN if belongs_to_another(before.path, before.command, path, command) else None
-
-
-def belongs_to_another(known_path: str, known_command: str, path: str, command: str) -> bool:
-    """Whether a run was written from another directory or by another command. An older release states no command."""
-    return known_path != shortened(path) or known_command not in ("", command)
 
 
 def regressions_in(history: Sequence[Record]) -> list[Regression]:

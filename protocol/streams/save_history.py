@@ -44,7 +44,7 @@ def progress_of(save: Save) -> tuple[int, int]:
 
 def point_of(save: Save, head: Record) -> Point:
     attempt = Authorship(save.terms.job, save.job_ms, save.job_saves)
-    return Point(head, checkpoint_of(save), save.time_ms, progress_of(save), save.trained, attempt)
+    return Point(head, checkpoint_of(save), save.time_ms, progress_of(save), attempt)
 
 
 def cause_between(before: Save, after: Save) -> Cause | None:
@@ -53,7 +53,7 @@ def cause_between(before: Save, after: Save) -> Cause | None:
         return Cause.ABANDONED
     if _step_fell(before, after):
         return Cause.STEP_FELL
-    stated_causes = (Cause.NOT_RESUMED, Cause.UNOBSERVED, Cause.STARTED_AGAIN)
+    stated_causes = (Cause.NOT_RESUMED, Cause.STARTED_AGAIN)
     if after.terms.job != before.terms.job and after.stated_cause in stated_causes:
         return Cause(after.stated_cause)
     if 2 * after.size <= before.size and before.size:

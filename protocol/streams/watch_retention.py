@@ -135,26 +135,11 @@ class WatchPolicy:
                     protected[equal] = self._extended(protected[equal], since_ms)
                 continue
             for index in self._with_durable_ancestor(history):
-                protected = [self._with_cause(each, index, cause) for each in protected]
                 hold = holding.protection(index, cause, max(since_ms, stamp_ms(index.hlc)))
                 if hold.position not in decided and hold.is_active(self._now_ms):
                     decided.add(hold.position)
                     protected.append(self._with_hold(index, hold, recorded=False))
         return protected
-
-    def _with_cause(self, protected: Protected, index: Record, cause: Cause) -> Protected:
-        """Give the precaution from an attempt's start the cause of a regression that has followed the same save.
-
-        A save has one protection, so that regression would otherwise not be announced. A guest changes only its own.
-        """
-        hold = protected.hold
-        ctx = self._view.ctx
-        is_replaced = hold.cause == Cause.NAME_TAKEN and cause is not Cause.NAME_TAKEN
-        may_change = ctx.scope is None or hold.author == ctx.node
-        is_same_save = protected.point.content == content_of(index) and cause not in _ABOUT_FILES
-        if not (is_replaced and may_change and (is_same_save or protected.point.index == index)):
-            return protected
-        return replace(protected, hold=replace(hold, cause=cause.value), is_extended=True)
 
     def _extended(self, protected: Protected, since_ms: int) -> Protected:
         """Members extend the protections of a guest, and by their own clocks, which may be behind the guest's."""
@@ -207,7 +192,7 @@ def point_of(index: Record) -> Point:
     summary = Summary.of(index)
     saves = summary.attempt_saves if summary.attempt_ms else summary.trained
     attempt = Authorship(summary.attempt_ms, summary.attempt_ms, saves)
-    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), summary.trained, attempt)
+    return Point(index, content_of(index), stamp_ms(index.hlc), progress_of(index), attempt)
 
 
 def resumable_points(history: Sequence[Record]) -> list[Point]:

@@ -8,7 +8,7 @@ from random import Random
 from typing import Protocol
 
 from protocol.shutdown.audits import audit_of_run
-from protocol.streams import order, regressions
+from protocol.streams import order
 from protocol.streams.summary import Summary, short_name
 from protocol.values import Record
 from simulations.checks.runs import EMPTY, RunRules, TrueAttempt
@@ -158,11 +158,8 @@ class Attempt:
         space.attempt, space.ignores_checkpoint = attempt, False
         space.lies = self.plan.end is End.DESTROYS_HISTORY
         watch = RunWatch(self.node, space, run.layout, self.rules, run.random)
-        if space.head is not None:
-            cause = regressions.cause_at_start(Summary.of(space.head), "/out", command, False)
-            if cause is not None:
-                self.node.count_hit("run_name_reused")
-                yield from watch.protect(cause)
+        if space.head is not None and Summary.of(space.head).command != command:
+            self.node.count_hit("run_name_reused")
         if space.content != EMPTY:
             yield from watch.update()
         return watch

@@ -22,7 +22,7 @@ from node.streams.writer import StreamError
 from node.watch.terms import AttemptTerms, Choice
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
-from protocol.streams import order, regressions
+from protocol.streams import order
 from protocol.streams.leases import LEASES, lease_of
 from protocol.streams.run_health import last_deletion_ms, run_names
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
@@ -152,8 +152,8 @@ class RunsHandler:
             tenure.forced = force
         view = self.agent.core.streams
         base = next(filter(view.is_available, order.snapshots_of(view, name)), None)
-        if base is not None and (cause := regressions.cause_at_start(Summary.of(base), path, program, again)):
-            await self._protect(name, order.history_of(view, base), cause)
+        if base is not None and again:
+            await self._protect(name, order.history_of(view, base), Cause.STARTED_AGAIN)
         return self._news(run, "")
 
     async def _protect(self, name: str, history: list[Record], cause: Cause) -> None:

@@ -62,7 +62,7 @@ class Verification:
         self._events = events
         self._command_files = command_files  # where automatic resume reports its decisions
         self._verdict = _Verdict.PENDING
-        self._is_declined = False  # and the agent knows it, so that it protects the checkpoint
+        self._is_declined = False  # and the agent knows it, so that it gives no warning
         self._first_save: Checkpoint | None = None
         self.continued_series: list[str] = []  # see `protocol.streams.resuming.Descent`
         self.stop: StopRequest | None = None  # set if the command must not go on

@@ -11,8 +11,7 @@ from typing import Any
 
 from node.render.text import moment
 from node.run.agent.alerting import AlertPrinter
-from protocol.streams.regressions import belongs_to_another
-from protocol.streams.summary import command_of
+from protocol.streams.summary import command_of, shortened
 
 
 def describe_other_writer(snapshot: Mapping[str, Any], folder: Path, words: Sequence[str]) -> str:
@@ -23,7 +22,7 @@ def describe_other_writer(snapshot: Mapping[str, Any], folder: Path, words: Sequ
     """
     command = command_of(words)
     stored_command = snapshot.get("command", "")  # an older agent does not state it
-    if not belongs_to_another(snapshot["path"], stored_command, str(folder), command):
+    if snapshot["path"] == shortened(str(folder)) and stored_command in ("", command):
         return ""
     if stored_command in _commands_in_other_home(Path(snapshot["path"]), folder, words):
         return ""

@@ -18,8 +18,6 @@ from node.streams.saves import make_space, prune_saves
 from node.streams.writer import StreamError
 from node.watch.paths import parent_of
 from node.watch.pruner import BLOCKED
-from node.watch.registry import Registration
-from node.watch.shares.starts import JobStart
 from node.watch.sources import StoredDirectory
 from protocol.composites import is_index
 from protocol.effects import Report
@@ -65,25 +63,12 @@ class Shares:
         self._newest: dict[str, Shared] = {}  # this node's last share in each series, which is a directory of names
         self.alerts: dict[str, str] = {}  # by run, while its newest save is refused for lack of space
         self._saving = asyncio.Lock()
-        self.starts: dict[str, JobStart] = {}  # by the id of each job's watch that began under this agent
 
     async def start(self) -> None:
         """Load the directories that were shared before the agent restarted."""
         self.directories = await self._context.in_thread(_load, self._context.directory / FILE_NAME)
         for path, shared in self.directories.items():
             self._note(path, shared)
-
-    async def begin_job(self, registration: Registration) -> None:
-        """Prepare for a job's watch, before its command starts."""
-        self.end_job(registration)
-        start = JobStart(registration)
-        self.starts[registration.id] = start
-        await self._context.in_thread(start.expect_read)
-
-    def end_job(self, registration: Registration) -> None:
-        """Stop watching whether a job reads its restored save."""
-        if (start := self.starts.pop(registration.id, None)) is not None:
-            start.close()
 
     async def add(self, path: str, shared: Shared, is_first_host: bool = False) -> None:
         """Note a share that was just committed, follow its save, and persist its directory.

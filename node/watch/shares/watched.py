@@ -18,13 +18,14 @@ from node.watch.access import Access
 from node.watch.checkpoints import subset
 from node.watch.deferral import CHANGING, Deferred
 from node.watch.paths import name_of
+from node.watch.read_probe import ReadProbe
 from node.watch.readiness import QuietTimes
 from node.watch.registry import Registration
 from node.watch.settings import Settings
 from node.watch.shares.registry import Shared, Shares
-from node.watch.shares.starts import JobStart
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
+from protocol.holds import Cause
 from protocol.shares.records import Job, Proof, Share
 from protocol.steps import step_of
 from protocol.streams.sharing import RetiredSaveError, next_count, on_disk_text, slack_ms
@@ -97,12 +98,17 @@ class _UnsharedSaves:
 class WatchedShares:
     """Finds the shares in one watched directory, whose registration has a job."""
 
-    def __init__(self, context: AgentContext, shares: Shares, registration: Registration, access: Access) -> None:
+    def __init__(
+        self, context: AgentContext, shares: Shares, registration: Registration, access: Access, probe: ReadProbe
+    ) -> None:
         self._context = context
         self._shares = shares
         self._registration = registration
         self._access = access
-        self._job_start = shares.starts.get(registration.id) or JobStart(registration)
+        self._probe = probe
+        terms = registration.job or {}  # `spore run` adds `resumes` and `again` to the job's fields
+        self._should_resume = terms.get("resumes") is not None
+        self._cause = Cause.STARTED_AGAIN.value if terms.get("again") else ""  # the first host's shares state it
         self._job = Job.parse(registration.job)
         self._watching_since_ns = time.time_ns()
         self._unshared = _UnsharedSaves()
@@ -124,7 +130,8 @@ class WatchedShares:
             return False
         if not is_share(Checkpoint(folder, written)):
             return self._is_old_save(on_disk, name, written)
-        self._job_start.note_saving()  # decides whether the job has read its restored save before this one
+        if self._should_resume and self._probe.is_mistake(self._probe.judge_during_update([path])):
+            self._cause = Cause.NOT_RESUMED.value
         if previous is not None and previous.job != self._job.id:
             previous = None
         save = _LocalSave(path, folder, name, written, _without_logs(written), previous)
@@ -260,8 +267,7 @@ class WatchedShares:
 
         Raises FileChangingError if the files changed during the read, because they might then be of two saves.
         """
-        cause = self._job_start.cause  # a regression, such as a job that has not resumed; it protects the earlier saves
-        with ShareUpload.opened(self._context, save.name, self._job, str(count), listing, cause) as upload:
+        with ShareUpload.opened(self._context, save.name, self._job, str(count), listing, self._cause) as upload:
             upload.add_directory(self._access, save.path, save.written, settings.stop)
             everything = with_link_targets(save.folder, read_tree(save.folder))
             files_after = _without_logs(self._written_by_job(save.folder, everything))

@@ -22,7 +22,7 @@ def test_a_scan_during_the_truncation_of_the_restored_checkpoint_is_no_read(tmp_
     with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads:
         assert inventory.scan().checkpoints == []
         reads.poll()
-        assert not reads.was_read
+        assert not reads.checkpoints
 
 
 def test_a_scan_during_the_first_write_into_the_restored_checkpoint_is_no_read(tmp_path: Path) -> None:
@@ -36,7 +36,7 @@ def test_a_scan_during_the_first_write_into_the_restored_checkpoint_is_no_read(t
     with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads:
         assert inventory.scan().checkpoints == restored
         reads.poll()
-        assert not reads.was_read
+        assert not reads.checkpoints
     assert [each.saved_ns for each in inventory.scan().checkpoints] == [5]
 
 
@@ -47,4 +47,4 @@ def test_an_open_file_counts_as_read_unless_it_is_being_truncated(
     (tmp_path / "last.pt").write_bytes(content)
     with closing(Reads(str(tmp_path), {"last.pt": "last.pt"})) as reads, open(tmp_path / "last.pt", "r+b"):
         reads.poll()
-        assert reads.was_read == was_read
+        assert bool(reads.checkpoints) == was_read

@@ -31,7 +31,7 @@ def test_only_the_command_s_read_counts(tmp_path: Path, monkeypatch: pytest.Monk
         for number in range(40 if reason == "repacking" else 1):
             write(watched.top / f"sample-{number}", b"text")
             probe.during(watched.listing, lambda: watched.snapshot(urgent=False))
-        assert not probe.judge().is_newest
+        assert probe.judge().state != "read"
         (checkpoint / "model.safetensors").read_bytes()
         probe.during(watched.listing, Update)
-        assert probe.judge().is_newest
+        assert probe.judge().state == "read"

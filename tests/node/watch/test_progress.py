@@ -14,7 +14,6 @@ from node.watch.registry import Registration
 from node.watch.settings import Settings
 from node.watch.terms import Choice
 from node.watch.update import Update
-from protocol.holds import Cause
 from protocol.streams.summary import Summary
 from tests.support.snapshots import Watched
 from tests.support.trees import save_checkpoint, write
@@ -37,11 +36,11 @@ def test_a_queued_directory_hides_a_read_only_if_the_update_has_read_files(tmp_p
     with closing(ReadProbe(str(watched.top))) as probe:
         Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe).expect_read(Choice())
         probe.during(watched.listing, rate_limited_update)
-        assert probe.judge().is_newest is not is_partial
+        assert (probe.judge().state == "read") is not is_partial
 
 
 @pytest.mark.parametrize("pending", [{}, {"checkpoint-10": CHANGING}])
-def test_a_save_after_an_overwritten_one_is_protected_without_a_warning(tmp_path: Path, pending: dict) -> None:
+def test_a_save_after_an_overwritten_one_is_no_regression(tmp_path: Path, pending: dict) -> None:
     watched = Watched(tmp_path)
     index = watched.listing.index
     index.checkpoints = {"checkpoint-10": 1, "checkpoint-30": 2}
@@ -49,4 +48,4 @@ def test_a_save_after_an_overwritten_one_is_protected_without_a_warning(tmp_path
         progress = Progress(watched.listing, Summary(), Registration("r", str(watched.top)), probe)
         index.checkpoints |= {"checkpoint-10": 1 if pending else 3, "checkpoint-11": 4}
         progress.after_update(Update(pending, saved=True), is_replaced=False)
-        assert progress.regression() is Cause.RENUMBERED
+        assert progress.regression() is None

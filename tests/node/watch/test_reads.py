@@ -26,7 +26,7 @@ def test_reading_a_new_save_is_not_reading_the_restored_one(tmp_path: Path, how:
             checkpoint.hardlink_to(new)
         write(tmp_path / "best.pt", checkpoint.read_bytes())
         reads.poll()
-        assert not reads.was_read
+        assert not reads.checkpoints
         assert not reads.is_blind
 
 
@@ -36,7 +36,7 @@ def test_a_checkpoint_that_is_still_mapped_when_it_is_replaced_was_read(tmp_path
         with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
             write(tmp_path / "new", b"new").replace(checkpoint)
             reads.poll()
-        assert reads.was_read
+        assert reads.checkpoints
 
 
 def test_the_reads_of_an_update_that_fails_are_not_the_commands(tmp_path: Path) -> None:
@@ -50,4 +50,4 @@ def test_the_reads_of_an_update_that_fails_are_not_the_commands(tmp_path: Path) 
         with pytest.raises(OSError, match="full"):
             reads.during(Listing(), failing_update)
         reads.poll()
-        assert not reads.was_read
+        assert not reads.checkpoints

@@ -177,7 +177,7 @@ def test_a_crash_loop_with_numbered_checkpoints_does_not_displace_a_long_trainin
     for save in range(2, 9):
         _, history = run.policy()
         run.apply(run.policy([Suspect(history, Cause.NOT_RESUMED)])[0].decisions())
-        run.snapshot(save=save, change=save, checkpoint="epoch0.pt", step=0, trained=1)
+        run.snapshot(save=save, change=save, checkpoint="epoch0.pt", step=0, trained=1, attempt_ms=save)
     assert best in order.snapshots_of(run.view, STREAM)
 
 

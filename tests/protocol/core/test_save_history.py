@@ -68,7 +68,6 @@ class Run:
     [
         ((1, 2, 3), {}, Cause.STEP_FELL),
         ((11, 12, 13), {"cause": Cause.NOT_RESUMED}, Cause.NOT_RESUMED),
-        ((11, 12, 13), {"cause": Cause.UNOBSERVED}, Cause.UNOBSERVED),
         ((11, 12, 13), {"cause": Cause.STARTED_AGAIN}, Cause.STARTED_AGAIN),
         ((11, 12, 13), {"size": 500}, Cause.SHRANK),
     ],

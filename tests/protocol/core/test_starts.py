@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.streams import making_space
+from protocol.streams import holding, making_space
 from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
 from protocol.streams.summary import Summary
 from tests.protocol.core import test_guest_history, test_history, test_save_history
@@ -89,3 +89,13 @@ def test_a_guest_retires_a_start_only_if_its_quota_is_full():
     test_guest_history.exceed_quota(run)
     test_guest_history.keep_only(run, newest)
     assert run.steps() == [4]
+
+
+@pytest.mark.parametrize("cause", ["unobserved", "name_taken"])
+def test_a_precaution_of_an_earlier_release_keeps_its_snapshot(cause):
+    run = test_history.Run(keep_last=1)
+    kept = run.train(1)
+    run.post(holding.declared(holding.protection(kept, cause, run.bench.now_ms)))
+    run.train(2, 3)
+    assert run.steps() == [1, 3]
+    assert "regression" not in run.reason(kept).reason
