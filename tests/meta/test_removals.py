@@ -1,0 +1,94 @@
+"""Only the collector's modules remove stored content. Any other removal in an agent needs a reason here."""
+
+from __future__ import annotations
+
+import ast
+
+from tests.meta.test_layers import place, sources, tree
+
+REMOVING_CALLS = (
+    "unlink",
+    "os.remove",
+    "rmtree",
+    "remove_tree",
+    "remove_if_there",
+    "trees.remove",
+    "trees.discard",
+    "links.discard",
+)
+# These run in a command's process, or work on a user's directories.
+OUTSIDE_THE_STORE = tuple(
+    f"node/{name}/"
+    for name in [
+        "cli",
+        "dashboard",
+        "demo",
+        "ipc",
+        "mirror",
+        "pki",
+        "recovery",
+        "restore",
+        "run",
+        "transfer",
+        "workflows",
+    ]
+)
+# For each reason, the modules and the number of their calls.
+ALLOWED = {
+    "execute the decisions of the gate and the collector": """
+        storage/blobstore/removal.py:4 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
+        storage/blobstore/volume_links.py:1
+    """,
+    "call `Removal`": """
+        storage/blobstore/blobstore.py:1 node/agent/effects.py:1 node/agent/leftovers.py:2 node/api/handlers/put.py:1
+        node/streams/writer.py:1
+    """,
+    "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2 storage/files.py:1",
+    "remove a second name or an assembled copy of stored content": """
+        storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
+        node/api/handlers/conflict.py:1 node/directories/replica_trees.py:1 node/directories/replicas.py:1
+        node/live/plain_file.py:3 node/live/replica_files.py:2
+    """,
+    "remove a temporary directory, or a damaged one that an intact copy replaces": """
+        storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4
+    """,
+    "remove temporary files and unfinished transfers": """
+        storage/blobstore/shared_root.py:1 storage/blobstore/speculative.py:1 storage/blobstore/staged_bytes.py:3
+        storage/blobstore/staging.py:7 storage/blobstore/store.py:2 storage/portable/destination.py:2
+        storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
+        node/api/handlers/get.py:1 node/backup/streams/downloads.py:1 node/backup/streams/plain_files.py:2
+        node/backup/streams/targets.py:1 node/host/atomic_files.py:2 node/live/capture.py:1 node/live/new_file.py:1
+        node/live/queries.py:1 node/transports/rsync_export.py:2 node/transports/scratch.py:2
+        node/watch/database_copy.py:1
+    """,
+    "remove the agent's own state": """
+        storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/catalog.py:1
+        node/agent/root_import.py:1 node/api/server.py:2 node/backup/scheduler.py:1 node/backup/verified_cache.py:1
+        node/directories/replica_notes.py:2 node/enrollment/installed_config.py:1 node/watch/attempts.py:1
+        node/watch/unclosed.py:1
+    """,
+}
+
+
+def count_calls(package: str, names: tuple[str, ...]) -> dict[str, int]:
+    """Count the uses of some functions in each module, including those that pass a function to a thread."""
+    endings = tuple(f".{name}" for name in names)
+    last_words = {name.rpartition(".")[2] for name in names}
+    counts = {}
+    for path in sources(package):
+        uses = (node for node in ast.walk(tree(path)) if getattr(node, "attr", getattr(node, "id", "")) in last_words)
+        if count := sum(f".{ast.unparse(node)}".endswith(endings) for node in uses):
+            counts[place(path)] = count
+    return counts
+
+
+def test_only_the_deletion_gate_emits_unlink() -> None:
+    assert set(count_calls("protocol", ("Unlink",))) == {"protocol/effects.py", "protocol/replication/deletion.py"}
+    assert set(count_calls("node", ("Unlink",))) == {"node/agent/effects.py"}
+
+
+def test_no_other_module_removes_stored_content() -> None:
+    found = count_calls("storage", REMOVING_CALLS) | count_calls("node", REMOVING_CALLS)
+    in_agent = {path: count for path, count in found.items() if not path.startswith(OUTSIDE_THE_STORE)}
+    allowed = dict(word.split(":") for modules in ALLOWED.values() for word in modules.split())
+    assert {path: count for path, count in in_agent.items() if count > int(allowed.get(path, 0))} == {}
