@@ -55,6 +55,7 @@ class EffectExecutor:
         self._comparisons: WeakValueDictionary[NodeId, asyncio.Lock] = WeakValueDictionary()
 
     def stop(self) -> None:
+        self._lookup_thread.shutdown(cancel_futures=True)
         for timer in self._timers.values():
             timer.cancel()
 

@@ -142,7 +142,7 @@ class Metrics:
             "spore_commit_effects": context.committer.effects,
             "spore_session_sent_bytes": context.sessions.sent_bytes,
             "spore_session_received_bytes": context.sessions.received_bytes,
-            "spore_disk_used_bytes": members.own.used_bytes,
+            "spore_disk_used_bytes": members.own.used_bytes + context.space.trash_bytes,
             "spore_disk_capacity_bytes": members.own.capacity_bytes,
             "spore_accepting": float(members.own.accepting),
             "spore_sent_payload_bytes": context.throttle.sent_bytes,

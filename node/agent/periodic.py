@@ -61,7 +61,8 @@ async def watch_disk(context: AgentContext) -> None:
 
 
 def report_space(context: AgentContext, state: DiskState, sole_links: tuple[str, ...] = ()) -> None:
-    figures = (state.capacity_bytes, state.used_bytes, state.excess_bytes)
+    """Report the disk without its trash, so that no node takes that space for unavailable."""
+    figures = (state.capacity_bytes, state.used_bytes - state.trash_bytes, state.excess_bytes)
     context.post(
         DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble), sole_links=sole_links)
     )

@@ -10,7 +10,7 @@ from protocol.clock import stamp_ms
 from protocol.collector.entries import run_of
 from protocol.collector.margins import THINNING_PERIOD_MS
 from protocol.composites import EPOCH_RECORDS_MAX, needs_of, position_of
-from protocol.names import called
+from protocol.names import called, is_composite
 from protocol.values import LANE, Digest, Record, number_in, text_in
 
 
@@ -76,7 +76,8 @@ def state_of(index: Record) -> str:
 def numbered(catalog: Catalog, kind: str, epoch: str) -> dict[int, Record]:
     """Return the parts or the indexes of an epoch."""
     records = catalog.below(f"{kind}/{epoch}", EPOCH_RECORDS_MAX)
-    return {position_of(record.name).number: record for record in records if epoch_of(record.name) == epoch}
+    own = (record for record in records if is_composite(record.name) and epoch_of(record.name) == epoch)
+    return {position_of(record.name).number: record for record in own}
 
 
 def describe(catalog: Catalog, index: Record, records: Mapping[int, Record], has_shares: bool) -> Retired | None:

@@ -22,7 +22,7 @@ SUPERSEDED_COPY = "a later conflict copy of the same writer is durable"
 
 @dataclass(frozen=True, slots=True)
 class DirectoryPolicy:
-    """The history that a writer keeps. Snapshots skip the trash, so these limits repeat those of the trash."""
+    """The history that a writer keeps."""
 
     replaced_ms: int = 24 * 3600 * 1000
     replaced_max: int = 20

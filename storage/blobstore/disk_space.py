@@ -81,6 +81,7 @@ class DiskState:
     max_bytes: int | None = None
     excess_bytes: int = 0  # bytes to free to end an emergency; 0 if there is none
     trouble: str = ""  # why the store rejects replicas regardless of free space
+    trash_bytes: int = 0  # a part of `used_bytes`
 
 
 class Cache(Protocol):
@@ -158,6 +159,7 @@ class DiskSpace:
         self._caches: tuple[Cache, ...] = ()
         self._requested: list[Digest] = []  # once for each waiting request
         self.trash: Evictable | None = None
+        self.trash_bytes = 0  # as of the last `state` call
 
     def register_caches(self, speculative_bytes: Callable[[], int], *spares: Cache) -> None:
         """Register the caches to drop when space is short, and a getter for the size of speculative uploads."""
@@ -188,6 +190,7 @@ class DiskSpace:
             self._trouble = self._get_trouble()
             self._decide(usage)
             seen = usage or DiskUsage(0, 0)
+            self.trash_bytes = self.trash.size().total_bytes if self.trash else 0
             return DiskState(
                 self._accepting,
                 self._local,
@@ -200,6 +203,7 @@ class DiskSpace:
                 self._limits.max_bytes,
                 self._excess_bytes(usage),
                 self._trouble,
+                min(self.trash_bytes, seen.used_bytes),
             )
 
     def reserve(self, transfer: int, digest: Digest, size_bytes: int) -> str:

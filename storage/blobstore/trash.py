@@ -113,7 +113,7 @@ class Trash:
         self._contents = self._collector.contents
         self.admission = self._collector.admission
         self._is_trainers_disk = False
-        self._names: dict[str, str] = {}  # of the groups of versions, as of the last `erase`
+        self._names: dict[str, str] = {}  # caches the name of each group of versions for `erase`
         self._listed_mtime_ns: int | None = None
         self._listed_at = time.monotonic()
 

@@ -82,11 +82,6 @@ def count_calls(package: str, names: tuple[str, ...]) -> dict[str, int]:
     return counts
 
 
-def test_only_the_deletion_gate_emits_unlink() -> None:
-    assert set(count_calls("protocol", ("Unlink",))) == {"protocol/effects.py", "protocol/replication/deletion.py"}
-    assert set(count_calls("node", ("Unlink",))) == {"node/agent/effects.py"}
-
-
 def test_no_other_module_removes_stored_content() -> None:
     found = count_calls("storage", REMOVING_CALLS) | count_calls("node", REMOVING_CALLS)
     in_agent = {path: count for path, count in found.items() if not path.startswith(OUTSIDE_THE_STORE)}

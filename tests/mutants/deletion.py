@@ -43,8 +43,8 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "counts an expired version that the peers refuse toward the version limit",
         "protocol/replication/retention.py",
-        "        shared = [version for version in left if version not in refused]",
-        "        shared = left",
+        "        shared = [version for version in remaining if version not in refused]",
+        "        shared = remaining",
         "-x tests/protocol/core/test_newest_kept.py",
     ),
     Mutant(

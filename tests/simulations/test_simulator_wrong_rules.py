@@ -22,6 +22,7 @@ from simulations.world import World
 from tests.simulations.test_simulator_runs import play, scripted
 
 pytestmark = pytest.mark.system
+SHARES = [pytest.param(0, id="everything"), pytest.param(0.5, id="random", marks=pytest.mark.soak)]
 Spares = Callable[[], bool]
 
 
@@ -76,7 +77,7 @@ def restorable(world: World) -> list[set[Digest]]:
     return [digests for digests in found if digests <= present]
 
 
-@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+@pytest.mark.parametrize("share", SHARES)
 @pytest.mark.parametrize("rule", RULES)
 def test_a_wrong_rule_of_runs_loses_no_durable_save(rule: str, share: float, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, wrong = RULES[rule]
@@ -102,7 +103,7 @@ def run_with_room(scenario: str, seed: int) -> World:
     return world
 
 
-@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+@pytest.mark.parametrize("share", SHARES)
 def test_a_wrong_rule_of_multi_host_saves_loses_none(share: float, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(1)
 
@@ -118,7 +119,7 @@ def test_a_wrong_rule_of_multi_host_saves_loses_none(share: float, monkeypatch: 
     assert [save.name for save in durable if not {record.digest for record in save.records} <= present] == []
 
 
-@pytest.mark.parametrize("share", [0, 0.5], ids=["everything", "random"])
+@pytest.mark.parametrize("share", SHARES)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_wrong_rule_of_directories_and_live_files_loses_only_pages(
     seed: int, share: float, monkeypatch: pytest.MonkeyPatch

@@ -198,6 +198,7 @@ def test_a_node_accepts_as_many_replicas_as_without_trash(tmp_path: Path, limits
         dropped(bench, f"old-{seed}", some_bytes(SIZE, seed))
         bench.space.counted(bench.space.uncounted())
     assert len(listed(bench)) == 5
+    assert bench.space.state().trash_bytes > 5 * SIZE
     assert accepted_replicas(bench) == accepted_replicas(small_disk(tmp_path / "without", limits=limits)) > 9
     assert listed(bench) == []
 
