@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from protocol.catalog import Catalog
 from protocol.collector.contents import TrashContents
 from protocol.collector.entries import run_of
 from protocol.collector.margins import THINNED_MAX
-from protocol.collector.snapshots import Retired, attempt_of, describe, epoch_of, numbered, state_of
+from protocol.collector.snapshots import ManifestRows, Retired, attempt_of, describe, epoch_of, numbered, state_of
 from protocol.composites import Numbers, needs_of, position_of
 from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.values import Batch, Hlc, NodeId, Record, number_in
@@ -34,7 +33,7 @@ class Admission:
         self.erased: dict[str, Hlc] = {}  # for each name, the time up to which a user has erased it
         self._thinned: dict[str, Numbers] = {}  # by epoch: the thinned indexes and their parts
 
-    def retiring(self, catalog: Catalog, epoch: str, dropped: list[int]) -> list[Retired]:
+    def retiring(self, catalog: ManifestRows, epoch: str, dropped: list[int]) -> list[Retired]:
         """Return the snapshots to record in the trash before some numbers of an epoch leave the manifest.
 
         An index that stays is always recorded if it loses a part. This method only tests the contents for membership,

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from protocol.catalog import Catalog
 from protocol.collector import margins
 from protocol.collector.admission import Admission
 from protocol.collector.contents import TrashContents
 from protocol.collector.entries import MS_NS, TrashEntry, TrashReason, group_prefix
-from protocol.collector.snapshots import TrashedSnapshot
+from protocol.collector.snapshots import ManifestRows, TrashedSnapshot
 from protocol.collector.thinning import levels, removal_order
 from protocol.values import Digest, NodeId
 
@@ -22,7 +21,7 @@ def kept_ms(reason: TrashReason) -> int:
 class Collector:
     """The decisions about one trash. After each call, the driver deletes the files of `take_removed` in order."""
 
-    def __init__(self, node: NodeId, catalog: Catalog | None) -> None:
+    def __init__(self, node: NodeId, catalog: ManifestRows | None) -> None:
         self._catalog = catalog
         self.contents = TrashContents()
         self.admission = Admission(node, self.contents)

@@ -4,14 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Protocol
 
-from protocol.catalog import Catalog
 from protocol.clock import stamp_ms
 from protocol.collector.entries import run_of
 from protocol.collector.margins import THINNING_PERIOD_MS
 from protocol.composites import EPOCH_RECORDS_MAX, needs_of, position_of
 from protocol.names import called, is_composite
-from protocol.values import LANE, Digest, Record, number_in, text_in
+from protocol.values import LANE, Digest, Holding, Place, Record, RecordKey, number_in, text_in
+
+
+class ManifestRows(Protocol):
+    """The lookups of `protocol.catalog.Catalog` that the collector uses."""
+
+    def record(self, key: RecordKey) -> Record | None: ...
+
+    def below(self, prefix: str, limit: int) -> tuple[Record, ...]: ...
+
+    def sharers(self, digest: Digest) -> tuple[Record, ...]: ...
+
+    def statements(self, digest: Digest) -> tuple[Holding, ...]: ...
+
+    def places(self, digest: Digest) -> tuple[Place, ...]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,14 +87,14 @@ def state_of(index: Record) -> str:
     return f"{epoch_of(index.name)} {period} {stated.get('save')} {stated.get('change')} {stated.get('checkpoint')}"
 
 
-def numbered(catalog: Catalog, kind: str, epoch: str) -> dict[int, Record]:
+def numbered(catalog: ManifestRows, kind: str, epoch: str) -> dict[int, Record]:
     """Return the parts or the indexes of an epoch."""
     records = catalog.below(f"{kind}/{epoch}", EPOCH_RECORDS_MAX)
     own = (record for record in records if is_composite(record.name) and epoch_of(record.name) == epoch)
     return {position_of(record.name).number: record for record in own}
 
 
-def describe(catalog: Catalog, index: Record, records: Mapping[int, Record], has_shares: bool) -> Retired | None:
+def describe(catalog: ManifestRows, index: Record, records: Mapping[int, Record], has_shares: bool) -> Retired | None:
     """Describe a snapshot from the records of its epoch. Returns None if this node stores none of its content."""
     needs = list(needs_of(index) or ())
     parts = tuple(records[number] for number in needs if number in records)
@@ -93,6 +107,6 @@ def describe(catalog: Catalog, index: Record, records: Mapping[int, Record], has
     return Retired(index, parts, began_ms, was_stored, is_known and not absent)
 
 
-def _was_replicated(catalog: Catalog, record: Record) -> bool:
+def _was_replicated(catalog: ManifestRows, record: Record) -> bool:
     """Retracted announcements count, because the other holders may have dropped the record first."""
     return any(holding.node != record.origin for holding in catalog.statements(record.digest))

@@ -24,7 +24,9 @@ def starts_in(view: StreamView, points: Sequence[Point]) -> list[Start]:
     A start may lack copies or be damaged, so the last durable snapshot of the same attempt counts as one too.
     """
     durable = _ranked(_ends(points, view.was_replicated, view.ctx.now_ms))
-    available = _ranked(_ends(points, lambda index: view.is_available(index) or view.was_stored(index), view.ctx.now_ms))
+    available = _ranked(
+        _ends(points, lambda index: view.is_available(index) or view.was_stored(index), view.ctx.now_ms)
+    )
     uploading = [start for start in available if start.is_preferred and not view.was_replicated(start.point.index)]
     return [*durable, *uploading]
 

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from protocol.catalog import Catalog
+from protocol.collector.snapshots import ManifestRows
 from protocol.multimap import Multimap
 from protocol.values import NO_DIGEST, Digest, Place
 from storage.blobstore.safe_paths import StatSignature, looks_like, same_file
@@ -48,7 +48,7 @@ class BlobStoreLookups:
     chunk_lists: Callable[[], Iterable[tuple[Digest, bytes]]] = lambda: ()
     is_recorded: Callable[[Digest], bool] = lambda _digest: False
     numbered_near: Callable[[str, str, str], Iterable[str]] = lambda _name, _beginning, _ending: ()
-    catalog: Catalog | None = None
+    catalog: ManifestRows | None = None
 
 
 class Places:

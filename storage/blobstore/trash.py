@@ -21,12 +21,11 @@ from heapq import nsmallest
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from protocol.catalog import Catalog
 from protocol.collector.collector import Collector
 from protocol.collector.entries import MS_NS, VERSION_REASONS, TrashEntry, group_of, run_of
 from protocol.collector.entries import TrashReason as TrashReason  # noqa: PLC0414 - a part of this module's interface
 from protocol.collector.margins import DELETED_KEPT_MS
-from protocol.collector.snapshots import Retired, TrashedSnapshot
+from protocol.collector.snapshots import ManifestRows, Retired, TrashedSnapshot
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, called, is_composite
 from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Hlc, Record, State
@@ -101,7 +100,7 @@ class Trash:
     """Executes the collector's decisions. Thread-safe; blocks. `is_held` says whether the store has a digest."""
 
     def __init__(
-        self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool], catalog: Catalog | None
+        self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool], catalog: ManifestRows | None
     ) -> None:
         self._store = store
         self._files = files

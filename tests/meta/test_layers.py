@@ -115,7 +115,7 @@ ALLOWED_IMPORTS: dict[str, str] = {
         storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
     """,
     "protocol/collector": """
-        protocol.catalog protocol.clock protocol.composites protocol.multimap protocol.names protocol.values
+        protocol.clock protocol.composites protocol.multimap protocol.names protocol.values
     """,
     "node/agent/verifier": """
         protocol.clock protocol.effects protocol.errors protocol.events protocol.names protocol.values protocol.verdict
