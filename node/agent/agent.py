@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from node.agent import guest_access, periodic, trash
+from node.agent import erasure, guest_access, periodic, trash
 from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
@@ -160,6 +160,10 @@ class Agent(AgentContext):
         self.enrollment.start()
         self.alerts.start()
         self.spawn(self.persist(self.runs.end_abandoned))
+        self.spawn(self.persist(erasure.erase_trash, self), permanent="periodic: erase_trash")
+        self.spawn(
+            self.persist(erasure.erase_buckets, self, self.external.buckets), permanent="periodic: erase_buckets"
+        )
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)

@@ -2,24 +2,27 @@
 
 Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
 `pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404.
+With `retired`, it asks for a stream's retired snapshots, and with `erased`, whether the node has applied some erasures.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from node.backup.ssh_index import note
 from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
+from protocol.streams import erasure
 from protocol.values import Digest, NodeId
-from storage.blobstore.trash import Trashed, TrashReason
+from storage.blobstore.trash import Trash, Trashed, TrashReason
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
@@ -78,13 +81,27 @@ async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[l
 
 
 async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
-    """Answer another node's request for a page. Raises ValueError for a malformed request."""
+    """Answer another node's request. Raises ValueError for a malformed request."""
     match json.loads(body):
+        case {"retired": str(stream)}:
+            return await context.in_thread(_retired, context.blobstore.trash, stream)
+        case {"erased": dict(erased)} if all(type(until) is int for until in erased.values()):
+            for name, until in erased.items():
+                if not erasure.is_dropped(context.core.streams, name, until):
+                    return {"erased": False}
+                await context.in_thread(context.blobstore.trash.erase, name, until)
+            return {"erased": True}
         case {"pattern": str(pattern), "after": str(after)}:
             check_glob(pattern)
             page, following = await local_page(context, pattern, after)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
+
+
+def _retired(trash: Trash, stream: str) -> dict[str, object]:
+    records = {record for each in trash.retired(stream) for record in each.records}
+    stored = [digest.hex() for digest in {record.digest for record in records} if trash.has(digest)]
+    return {"retired": list(map(note, records)), "stored": stored, "no_room": trash.no_room()}
 
 
 # --- all nodes ---
@@ -94,46 +111,63 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
     """Search the trash of all nodes for `pattern`. Also returns the error for each node that could not be asked."""
     check_glob(pattern)
     found: dict[tuple[str, Digest], Found] = {}
-    not_asked: dict[NodeId, Reason] = {}
-    connections = asyncio.Semaphore(NODES_AT_ONCE)
 
     async def collect(node: NodeId) -> None:
         after = ""
         for _ in range(PAGES_MAX):
-            try:
-                async with connections:
-                    page, after = await _page(context, node, pattern, after)
-            except QueryFailedError as error:
-                not_asked[node] = reason_of(error)
-                return
-            for each in page:
-                known = found.setdefault((each.record.name, each.record.digest), Found(each))
-                known.trashed = max(known.trashed, each, key=lambda trashed: trashed.record.order)
-                known.nodes = sorted({*known.nodes, node})
+            fields = await _post(context, node, {"pattern": pattern, "after": after}, PAGE_SECONDS)
+            for each in map(Trashed.unpacked, fields["entries"]):
+                if selects(pattern, each.record.name):
+                    known = found.setdefault((each.record.name, each.record.digest), Found(each))
+                    known.trashed = max(known.trashed, each, key=lambda trashed: trashed.record.order)
+                    known.nodes = sorted({*known.nodes, node})
+            after = str(fields["after"])
             if not after:
                 return
 
-    members = context.core.members
-    others = (node for node in {*members.peers, *members.alive} if node not in members.removed)
-    await asyncio.gather(*map(collect, {context.node, *others}))
+    not_asked = await ask_each(context, collect)
     return list(found.values()), not_asked
 
 
-async def _page(context: AgentContext, node: NodeId, pattern: str, after: str) -> tuple[list[Trashed], str]:
+async def ask_each(context: AgentContext, ask: Callable[[NodeId], Awaitable[None]]) -> dict[NodeId, Reason]:
+    """Call `ask` for every node, including this one. Returns the error for each node for which it failed."""
+    failed: dict[NodeId, Reason] = {}
+    connections = asyncio.Semaphore(NODES_AT_ONCE)
+
+    async def ask_one(node: NodeId) -> None:
+        try:
+            async with connections:
+                await ask(node)
+        except QueryFailedError as error:
+            failed[node] = reason_of(error)
+        except (ValueError, TypeError, KeyError, RecursionError) as error:
+            failed[node] = Reason(Code.PROTOCOL_ERROR, f"its answer is malformed: {error}")
+
+    members = context.core.members
+    others = (node for node in {*members.peers, *members.alive} if node not in members.removed)
+    await asyncio.gather(*map(ask_one, {context.node, *others}))
+    return failed
+
+
+async def query(context: AgentContext, node: NodeId, key: str, value: object, seconds: float = PAGE_SECONDS) -> Any:
+    """Send the request `retired` or `erased`. An older release takes it for that of a page, which is empty."""
+    fields = await _post(context, node, {key: value, "pattern": "-", "after": "f" * 16}, seconds)
+    if key not in fields:
+        raise _failed(Code.PEER_TOO_OLD, "it runs an older release, whose trash keeps only files, for a day")
+    return fields
+
+
+async def _post(context: AgentContext, node: NodeId, fields: dict[str, object], seconds: float) -> Any:
+    body = json.dumps(fields).encode()
     if node == context.node:
-        return await local_page(context, pattern, after)
-    body, received = json.dumps({"pattern": pattern, "after": after}).encode(), bytearray()
-    async with aclosing(_remote(context, node, "POST /v1/trash", body, PAGE_SECONDS)) as pieces:
+        return json.loads(json.dumps(await answer(context, body)))
+    received = bytearray()
+    async with aclosing(_remote(context, node, "POST /v1/trash", body, seconds)) as pieces:
         async for piece in pieces:
             received += piece
             if len(received) > ANSWER_BYTES_MAX:
                 raise _failed(Code.PROTOCOL_ERROR, "its answer is too long")
-    try:
-        fields = json.loads(received)
-        entries = map(Trashed.unpacked, fields["entries"])
-        return [each for each in entries if selects(pattern, each.record.name)], str(fields["after"])
-    except (ValueError, TypeError, KeyError, RecursionError) as error:
-        raise _failed(Code.PROTOCOL_ERROR, f"its answer is malformed: {error}") from error
+    return json.loads(received)
 
 
 def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:

@@ -40,9 +40,9 @@ class Downloads:
         """Begin to read ranges of an artifact. A bucket has no chunk hashes, so its bytes need a `client_verifies`."""
         extents = [Extent(record, *span) for span in spans]
         if self.is_direct(record):
-            return Download(await _begun(self.reader.stream(extents)), is_verified=True)
+            return Download(await begun(self.reader.stream(extents)), is_verified=True)
         if client_verifies and (fill := await self._from_bucket(record)) is not None:
-            return Download(await _begun(self.reader.stream(extents, fill)), is_verified=False)
+            return Download(await begun(self.reader.stream(extents, fill)), is_verified=False)
         copy = await open_copy(self._agent, record, early=True)
         is_whole = list(spans) == [(0, record.size)]
         return Download(copy.chunks() if is_whole else stream_and_close(copy, spans), is_verified=True)
@@ -87,7 +87,7 @@ def spans_without(size: int, skipped: Sequence[Span]) -> list[Span]:
     return spans
 
 
-async def _begun(blocks: Blocks) -> Blocks:
+async def begun(blocks: Blocks) -> Blocks:
     """Wait for the first block, so that a download which cannot begin fails before its response does."""
 
     async def all_blocks() -> Blocks:
@@ -99,6 +99,6 @@ async def _begun(blocks: Blocks) -> Blocks:
                 async for block in blocks:
                     yield block
 
-    begun = all_blocks()
-    await anext(begun)
-    return begun
+    started = all_blocks()
+    await anext(started)
+    return started

@@ -215,6 +215,11 @@ class RemovedMany(TypedDict):
     kept: NotRequired[list[str]]  # the newest checkpoints, which expiry keeps
 
 
+class Purged(RemovedMany):
+    purged: list[str]
+    remaining: list[NameReason]  # the nodes and backups that may still have copies
+
+
 class MatchRow(Version):
     folder: bool
     match: str  # `name`, `glob` or `prefix`; `newest` for a checkpoint that expiry keeps

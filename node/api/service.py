@@ -13,6 +13,7 @@ from node.api.handlers.broadcast import BroadcastHandler
 from node.api.handlers.config import ConfigHandler
 from node.api.handlers.conflict import ConflictHandler
 from node.api.handlers.directories import DirectoryHandler
+from node.api.handlers.erasure import ErasureHandler
 from node.api.handlers.find import FindHandler
 from node.api.handlers.get import GetHandler
 from node.api.handlers.held import HeldHandler
@@ -27,6 +28,7 @@ from node.api.handlers.put import PutHandler
 from node.api.handlers.ranges import RangesHandler
 from node.api.handlers.removal import RemovalHandler
 from node.api.handlers.resolve import ResolveHandler
+from node.api.handlers.retired import RetiredHandler
 from node.api.handlers.risk import RiskHandler
 from node.api.handlers.runs import RunsHandler
 from node.api.handlers.safety import SafetyHandler
@@ -60,6 +62,7 @@ class Service(AgentApi):
         transport, risk, progress = TransportHandler(agent), RiskHandler(agent), ProgressHandler(agent)
         listing, safety = ListingHandler(agent, transport), SafetyHandler(agent, policy, unprotected)
         status = StatusHandler(agent, policy, conflict, unprotected, transport, notices)
+        retired = RetiredHandler(agent, self._put)
         self.runs = runs.runs
         self._handlers = {
             "adoption": AdoptionHandler(agent),
@@ -69,10 +72,11 @@ class Service(AgentApi):
             "conflict": conflict,
             "dashboard": SimpleNamespace(page=page),
             "directories": directories,
+            "erasure": ErasureHandler(agent),
             "find": FindHandler(agent),
             "get": GetHandler(agent),
             "held": HeldHandler(agent, self._put),
-            "history": HistoryHandler(agent),
+            "history": HistoryHandler(agent, retired),
             "inputs": InputsHandler(agent),
             "listing": listing,
             "node": NodeHandler(agent),
@@ -83,6 +87,7 @@ class Service(AgentApi):
             "ranges": RangesHandler(agent),
             "removal": RemovalHandler(agent),
             "resolve": ResolveHandler(agent),
+            "retired": retired,
             "risk": risk,
             "runs": runs,
             "safety": safety,
@@ -94,7 +99,7 @@ class Service(AgentApi):
             "transport": transport,
             "trash": TrashHandler(agent, self._put),
             "unprotected": unprotected,
-            "watch": WatchHandler(agent),
+            "watch": WatchHandler(agent, retired),
         }
         self.status, self.peers, self.events = status.status, status.peers, status.events
         self.risk, self.progress, self.safe = risk.risk, progress.progress, safety.safe

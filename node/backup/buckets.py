@@ -171,6 +171,19 @@ class Buckets:
                 failed += [(stream, uploads.storage.url, why)] * bool(why)
         return failed
 
+    async def erase(self, erasures: Sequence[Record]) -> dict[str, Reason]:
+        """Apply erasures to each bucket. Returns why that failed, by bucket."""
+        failed = {}
+        for uploads in list(self.each.values()):
+            for record in erasures:
+                try:
+                    await uploads.erase(record)
+                except SporeError as error:
+                    failed[uploads.storage.url] = reason_of(error)
+                    if error.code in (Code.BUCKET_UNAVAILABLE, Code.BUCKET_DENIED):
+                        break
+        return failed
+
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
         """Return cost advice for uploading these versions to the buckets that are backed up continuously."""
         members, found = self._context.core.members, []

@@ -93,6 +93,10 @@ class Keys:
         name = self.kept(newest, version).rpartition("/")[2]
         return f"{self.prefix}{OURS}/{NEWER}/{newest.removeprefix(self.prefix)}/{name}"
 
+    def folders_of(self, newest: str) -> tuple[str, str]:
+        """Return the prefixes of the keys from `kept` and `newer`."""
+        return f"{self._versions(newest)}/", f"{self.prefix}{OURS}/{NEWER}/{newest.removeprefix(self.prefix)}/"
+
     def found(self, newest: str, etag: str) -> str:
         """Return the key under which an object that another program wrote is saved before spore overwrites it."""
         return f"{self._versions(newest)}/found-{blake2b(etag.encode(), digest_size=8).hexdigest()}"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, bring
 from node.backup.ssh_copy import Item, Outcome, SshBackup
+from node.backup.ssh_index import remote_name
 from node.backup.uploaders import price_of
 from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError, reason_for
@@ -25,6 +26,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
+from protocol.streams import erasure
 from protocol.values import NodeId, Record, RecordKey, State
 from storage.errors import StoreError
 
@@ -119,7 +121,9 @@ class BackupScheduler:
         try:
             ssh = reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
             copy = SshBackup(ssh, storage.path, job, limit // EGRESS_SHARE if limit else None)
-            notes = await asyncio.to_thread(copy.notes)
+            erasures = self.context.core.ctx.catalog.below(erasure.ERASED, EPOCH_RECORDS_MAX)
+            notes = await asyncio.to_thread(copy.notes, set(map(erasure.name_in, erasures)))
+            await self._erase(copy, notes.of_erased)
             records = await self._records()
             gone = notes.names.difference((record.name for record in records), self.context.core.streams.names())
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
@@ -128,6 +132,16 @@ class BackupScheduler:
             return NO_REASON, left + await self._copy_plain_files(copy, notes.noted, outcome)
         except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
             return reason_for(error), 0
+
+    async def _erase(self, copy: SshBackup, versions: Collection[Record]) -> None:
+        """Delete the files of the erased versions. A later version with the same content has the same file."""
+        from node.backup.removal import delete_objects
+        from node.backup.streams.targets import SshTarget
+
+        needed = {remote_name(each) for each in versions if not erasure.is_erased(self.context.core.streams, each)}
+        files = [f"./{name}" for name in set(map(remote_name, versions)) - needed]
+        await asyncio.to_thread(delete_objects, SshTarget(copy, self.context.blobstore.temp_file), files)
+        await asyncio.to_thread(copy.note_erased, [each for each in versions if remote_name(each) not in needed])
 
     async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[Reason, int]:
         """Upload every artifact's newest version or tombstone. Return any bucket error and the failure count."""

@@ -1,4 +1,4 @@
-"""Backs up to an SSH host with rsync, and verifies each file there by hash. Only streams lose remote files.
+"""Backs up to an SSH host with rsync, and verifies each file there by hash.
 
 A remote file name is the artifact's name plus a digest prefix, so no version replaces another. Verified files are
 listed in the `ssh_index` and not sent again. Everything here blocks.
@@ -10,7 +10,7 @@ import hashlib
 import re
 import shlex
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -66,7 +66,7 @@ class SshBackup:
         self._job = job
         self._rate = rate_bytes_per_second
 
-    def notes(self) -> IndexSummary:
+    def notes(self, erased: Container[str] = ()) -> IndexSummary:
         """Download the backup index, creating the remote directory if necessary."""
         quoted = shlex.quote(self._path)
         ended = f'{{ [ -z "$(tail -c 1 {FILE})" ] || echo >> {FILE}; }}'  # the last line may be truncated
@@ -74,11 +74,16 @@ class SshBackup:
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
             self._rsync(Path(folder), remote(f"{self._path}/{FILE}"), FILE)
             with (Path(folder) / FILE).open(encoding="utf-8", errors="replace", newline="\n") as lines:
-                return summed(lines)
+                return summed(lines, erased)
 
     def note_removed(self, removed: Sequence[Record]) -> None:
         """Add tombstones to the index, so that `spore adopt` does not restore the names. Their files are kept."""
         self._note(removed)
+
+    def note_erased(self, erased: Sequence[Record]) -> None:
+        """Remove versions from the index. `grep` exits with 1 if no line is left, and with 2 on an error."""
+        others = f"printf '%s\\n' {{words}} | LC_ALL=C grep -avxFf /dev/stdin {FILE} > {FILE}.new"
+        self.run_for(f"({others}; [ $? -le 1 ]) && sync && mv -f {FILE}.new {FILE}", map(note, erased))
 
     def send(self, items: Sequence[Item], done: Callable[[Outcome], None]) -> Outcome:
         """Copy the items in batches, calling `done` after each batch."""

@@ -7,7 +7,7 @@ the backup can be checked without spore. A deleted name keeps its files and gets
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
 from protocol.names import called, is_composite, is_folder
@@ -33,18 +33,24 @@ def remote_name(record: Record) -> str:
 class IndexSummary:
     noted: frozenset[RecordKey] = frozenset()
     names: frozenset[str] = frozenset()  # the names that are not deleted
+    of_erased: tuple[Record, ...] = ()  # all versions of the names that have an erasure
 
 
-def summed(lines: Iterable[str]) -> IndexSummary:
+def summed(lines: Iterable[str], erased: Container[str] = ()) -> IndexSummary:
     """Return the version keys and the undeleted names in a backup index, streaming up to a million lines."""
     keys: set[RecordKey] = set()
     newest: dict[str, tuple[tuple[int, str], bool]] = {}
+    of_erased = []
     for record in map(noted, lines):
         if record is not None:
             keys.add(record.key)
+            if record.state is State.LIVE and called(record.name) in erased:
+                of_erased.append(record)
             text = (record.order, record.state is State.LIVE)
             newest[record.name] = max(text, newest.get(record.name, text))
-    return IndexSummary(frozenset(keys), frozenset(name for name, (_, lives) in newest.items() if lives))
+    return IndexSummary(
+        frozenset(keys), frozenset(name for name, (_, lives) in newest.items() if lives), tuple(of_erased)
+    )
 
 
 def note(record: Record) -> str:

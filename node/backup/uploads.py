@@ -11,18 +11,22 @@ import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from node.backup.backlog import QUEUED, Backlog, Item, QueueKey
 from node.backup.contents import NoBytesError
 from node.backup.objects import is_aside
+from node.backup.removal import erase_versions
 from node.backup.sending import BucketIo
 from node.backup.store_limits import displaced, weaknesses
+from node.backup.streams.copier import StreamCopier
 from node.backup.streams.live import BucketStreams
 from node.backup.uploaders import PUBLISH_SECONDS, UploaderSet
 from node.backup.verified_cache import LAST, VerifiedCache
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnavailableError, BucketUnusableError
 from protocol.backoff import backoff
+from protocol.clock import age_ms
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
@@ -30,6 +34,7 @@ from protocol.fleet import LIVE, ExternalStorage
 from protocol.names import called, is_composite
 from protocol.placement import backup
 from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
+from protocol.streams import erasure
 from protocol.streams.backup_controls import stream_described_by
 from protocol.values import NO_DIGEST, OPEN_MARK, Record, RecordKey, State
 from storage.errors import StoreError
@@ -51,6 +56,7 @@ SCAN_SECONDS, SCAN_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of m
 START_SECONDS = 5.0  # before the first scan, to learn which nodes are alive
 PAGE = 500
 NAMED_MAX = 10  # failing nodes that are listed; they usually share one cause
+LATE_UPLOAD_MS = 600_000  # an erasure is repeated for this long, because an upload may have been in flight
 
 
 class Uploads:
@@ -129,6 +135,21 @@ class Uploads:
         self.cache.forget_all(self._aside_key)
         self.streams.forget()
         self.context.post(BackupLost(self.key))
+
+    async def erase(self, record: Record) -> None:
+        """Apply an erasure, unless this node has done so. Raises BucketError."""
+        name = erasure.name_in(record)
+        path = self.path_of(replace(record, name=name))
+        if path is None or self.cache.has(self.key, record.key):
+            return
+        view = self.context.core.streams
+        if not erasure.is_dropped(view, name, record.hlc):
+            raise BucketError(f"the cluster still keeps a version of {name}")
+        await self.sending.run(partial(erase_versions, await self.sending.open(), name, path, record.hlc))
+        for stream in erasure.streams_of(view.ctx, name):
+            await StreamCopier(self.context, stream, self.sending.target, self.sending.run).erase()
+        if age_ms(record.hlc, self.context.now_ms()) > LATE_UPLOAD_MS:
+            self.cache.add(self.key, record.key)
 
     def rescan_soon(self) -> None:
         self._rescan_requested.set()

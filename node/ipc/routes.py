@@ -270,6 +270,14 @@ ROUTES: Mapping[str, Route] = {
             "pattern": _WORD,  # a name, a glob or a prefix
         },
     ),
+    # Erases deleted names from every trash and backup, and lists the nodes and backups that may still have copies.
+    "erase": Route(
+        "erasure",
+        {
+            "names": Argument(list),  # full names
+        },
+        owners_only=True,
+    ),
     # Restores from the trash.
     "undelete": Route(
         "trash",
@@ -408,6 +416,14 @@ ROUTES: Mapping[str, Route] = {
     ),
     # Lists the snapshots of a name, the current one first.
     "snapshots": Route("watch", {"name": _TEXT}),
+    # Lists the retired snapshots and saves that a node or a bucket still has. `part` then serves them, without ranges.
+    "retired": Route(
+        "retired",
+        {
+            "name": _TEXT,
+            "timeout_seconds": _SECONDS,  # for each node; 0: 30 seconds
+        },
+    ),
     # Keeps a snapshot until its label is released.
     "hold": Route(
         "history",

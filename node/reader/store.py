@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from node.backup.ssh_index import FILE, noted, remote_name
@@ -15,6 +16,7 @@ from node.reader.content import Copy, members_of
 from protocol.errors import Code, SporeError
 from protocol.names import NOT_PARTS, OWN_FOLDER, PRIVATE_FOLDERS, path_key
 from protocol.values import Digest, Record, RecordKey, State
+from storage.blobstore.trash_entries import SNAPSHOT_GLOB, unpack_retired
 
 # Content that an agent has set aside may still complete a snapshot.
 SPARE_FOLDERS = (f"{OWN_FOLDER}/trash", f"{OWN_FOLDER}/quarantine")
@@ -56,11 +58,11 @@ class Reader:
         self.gap = ""  # why a catalog may lack changes to any name
         self._copies: dict[Digest, dict[Copy, None]] = {}
         self._intact: dict[Copy, bool] = {}
-        self._removed: set[Digest] = set()  # of the snapshots that a backup marks as deleted
+        self.retired: set[Record] = set()  # of the snapshots in a root's trash, and those that a backup has marked
         for root in self.roots:
             self._read_root(root)
             self._read_backup(root)
-        self.unexplained -= {record.digest for record in self.records.values()} | self._removed
+        self.unexplained -= {record.digest for record in (*self.records.values(), *self.retired)}
 
     def add(self, root: Path, records: Iterable[Record], files: Mapping[str, Digest]) -> None:
         """Add records, and the digests at some paths below a root. A path that leaves the root is ignored."""
@@ -112,6 +114,9 @@ class Reader:
                 self._add_copy(root, path, digest)
                 if folder in PRIVATE_FOLDERS:
                     self.unexplained.add(digest)
+        for path in (root / OWN_FOLDER / "trash").glob(SNAPSHOT_GLOB):
+            with suppress(OSError, ValueError):  # no promise depends on the trash
+                self.retired.update(unpack_retired(json.loads(path.read_bytes())).records)
         with self._reading(root):
             names = journal_names(root)  # those of one member differ only in the last 8 digits
             for name in names:
@@ -155,7 +160,7 @@ class Reader:
         if snapshot is None:
             self.troubles[path] = "this description of a snapshot is damaged or in a later format"
         elif os.path.exists(f"{path}{layout.REMOVED}"):
-            self._removed.update(record.digest for record in snapshot.records)
+            self.retired.update(snapshot.records)
         else:
             self.records |= {record.key: record for record in (*snapshot.ancestry, *snapshot.records)}
             self.expected |= {

@@ -16,6 +16,7 @@ from typing import Any
 from node.api import saves
 from node.api.extent_reader import Block
 from node.api.output_reader import OutputReader
+from node.api.retired_rows import retired_rows
 from node.api.server import ApiServer
 from node.api.stream_rows import StreamRows
 from node.ipc.address import SOCKET_NAME
@@ -27,9 +28,11 @@ from node.render.text import counted, moment
 from protocol.composites import Position
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.links.ranges import Extent
+from protocol.names import INDEX_KIND, is_composite
 from protocol.run_states import FINISHED
 from protocol.shares.saves import Save
 from protocol.streams.output import hosts_of, output_stream
+from protocol.streams.retired import recoverable
 from protocol.streams.run_health import Protection, health_of
 from protocol.streams.summary import short_name, stream_of
 from protocol.values import Record
@@ -64,6 +67,7 @@ class StoreRequests:
         self._store = store
         self._view = store.streams
         self._rows = StreamRows(store.streams, store.may_be_whole)
+        self._retired: dict[str, Record] = {}  # the records that `retired` has listed, by name and by digest
 
     def route(self, command: str) -> Callable[..., Any]:
         handler: Callable[..., Any] | None = getattr(self, command, None)
@@ -115,6 +119,16 @@ class StoreRequests:
         self._require(name)
         return [{**row, "available": row["durable"]} for row in await self._rows.snapshots(name)]
 
+    async def retired(self, name: str, timeout_seconds: float) -> Row:
+        """One directory may still list a snapshot as kept that another one has retired."""
+        reader = self._store.reader
+        covered = filter(self._view.retirements.covers, reader.records.values())
+        records = [record for record in (*reader.retired, *covered) if is_composite(record.name)]
+        self._retired = {key: record for record in records for key in (record.name, record.digest.hex())}
+        found = recoverable(self._view, stream_of(name), records)
+        rows = retired_rows(self._view, found, lambda record: len(reader.copies(record.digest)))
+        return {"snapshots": rows, "no_room": {}, "not_asked": {}}
+
     async def saves(self, name: str) -> Sequence[object]:
         return await self._rows.saves(name)
 
@@ -144,6 +158,7 @@ class StoreRequests:
         position = Position.parse(snapshot)
         index = self._view.at(name if artifact else stream_of(name), position) if position else None
         record = next(iter(self._view.ctx.catalog.sharers(bytes.fromhex(digest))), None) if digest else index
+        record = record or self._retired.get(digest or f"{INDEX_KIND}/{stream_of(name)}/{snapshot}")
         if record is None:
             raise ApiError("its description is lost", code=Code.DATA_DAMAGED)
         copy = await self._copy_of(record, damaged)

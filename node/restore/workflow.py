@@ -24,6 +24,7 @@ from node.restore.local import LocalData
 from node.restore.plan import Plan, Planner, rename_unfinished
 from node.restore.provenance import release
 from node.restore.publication import Aside, backdate, private_folder, publish, writable
+from node.restore.retired import kept_snapshots
 from node.restore.selection import Selection, UnmatchedError
 from node.restore.shares import listing_of_shares
 from node.restore.source import LOCAL_CODES, READ_ERRORS, Source
@@ -93,11 +94,12 @@ def restore(
     leave: Collection[str] = (),
     only: Selection | None = None,
     salvage: bool = False,
+    retired: Row | None = None,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
 
-    With the id of a `snapshot`, no other is tried.
+    With the id of a `snapshot`, no other is tried. `retired` is its row if it is in the trash.
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
     `keep_newer`, `protocol.streams.local_files` decides what stays, and torn checkpoints are moved aside. The
@@ -112,7 +114,8 @@ def restore(
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
     """
     job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn)
-    rows = job.candidates(at, node, snapshot)
+    job.is_retired = retired is not None
+    rows = [retired] if retired else job.candidates(at, node, snapshot)
     try:
         with job.working_in(destination):
             for _ in range(ROUNDS_MAX):
@@ -209,6 +212,7 @@ class _Job:
     only: Selection | None
     warn: Callable[[str], None]
     root: str = ""
+    is_retired: bool = False
     lock: BinaryIO = field(init=False)
     root_mode: ExitStack = field(default_factory=ExitStack)  # closing it makes a read-only root read-only again
 
@@ -222,7 +226,7 @@ class _Job:
         if snapshot:
             if rows := [row for row in known if row["snapshot"] == snapshot]:
                 return rows
-            message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list shows all"
+            message = f"{self.name} has no snapshot {snapshot[:40]!r}; --list --all shows all"
             raise CommandError(message, code=Code.NOT_FOUND)
         rows = matching(self.name, known, at, node)
         if others := sorted({row["node"] for row in rows if row["line"] != rows[0]["line"] and row["available"]}):
@@ -283,12 +287,12 @@ class _Job:
         raise CommandError(f"{troubles[0]}; {advice_on_damage(self._available(earlier))}", code=Code.UNAVAILABLE)
 
     def _require_kept(self, snapshot: str) -> None:
-        if snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
+        if not self.is_retired and snapshot not in {each["snapshot"] for each in self._ask("snapshots")}:
             raise _Pruned
 
     def _available(self, rows: list[Row]) -> list[str]:
         """Return the ids of those snapshots that are available now. A failed read may have revealed damage."""
-        available = {row["snapshot"] for row in self._ask("snapshots") if row["available"]}
+        available = {row["snapshot"] for row in kept_snapshots(self.directory, self.name) if row["available"]}
         return [row["snapshot"] for row in rows if row["snapshot"] in available]
 
     def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:

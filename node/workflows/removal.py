@@ -9,6 +9,8 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import Fields
 
+ERASED_AT_ONCE = LINE_BYTES_MAX // 4096  # names of the greatest length fit into one request
+
 
 def select_matches(client: Client, pattern: str) -> list[Fields]:
     """Return the artifacts that `pattern` selects as a glob or a prefix."""
@@ -48,6 +50,31 @@ def remove_listed(client: Client, selected: list[Fields]) -> Fields:
         total["removed"] += facts["removed"]
         total["refused"] += facts["refused"]
     return total
+
+
+def select_purged(client: Client, pattern: str) -> tuple[list[Fields], list[str]]:
+    """Return the artifacts to delete, and the names to erase, which include those that are deleted already."""
+    client.ask("erase", names=[])  # an agent that cannot erase refuses before anything is deleted
+    live = list(client.rows("matching", pattern=pattern))
+    names = {row["name"] for row in live}
+    for row in client.rows("trash", pattern=pattern):
+        if "name" in row:
+            names.add(row["name"])
+    exact = pattern.removesuffix("/")
+    if exact in names or not names:  # only a backup or a node's retired snapshots may have it
+        return [row for row in live if row["name"] == exact], [exact]
+    return live, sorted(names)
+
+
+def purge(client: Client, live: list[Fields], names: list[str]) -> Fields:
+    """Delete and erase the result of `select_purged`, and return it as `Purged`."""
+    facts = remove_listed(client, live)
+    refused = {row["name"] for row in facts["refused"]}
+    purged = [name for name in names if name not in refused]
+    remaining: Fields = {}
+    for first in range(0, len(purged), ERASED_AT_ONCE):
+        remaining |= {row["name"]: row for row in client.ask("erase", names=purged[first : first + ERASED_AT_ONCE])}
+    return facts | {"purged": purged, "remaining": list(remaining.values())}
 
 
 def _pages(selected: list[Fields]) -> Iterator[list[list[object]]]:

@@ -1,6 +1,6 @@
 """Decides which objects of a stream a backup no longer needs.
 
-A backup has no policy of its own: it follows the stream's retirements. It stores one *document* per snapshot, and the
+A backup follows the stream's retirements, after a grace period. It stores one *document* per snapshot, and the
 snapshot's parts as separate objects.
 """
 
@@ -9,13 +9,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from protocol.collector.buckets import SAVES_MAX, in_grace
+from protocol.collector.margins import KEPT_MS
 from protocol.composites import Numbers, needs_of, position_of
+from protocol.fleet import WATCH_KIND
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.streams.view import Epoch
+from protocol.steps import step_of
+from protocol.streams.erasure import is_erased
+from protocol.streams.output import is_output
+from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record
 
-ORPHAN_SECONDS = 3600  # a part that no document or known record needs may belong to another node's running upload
+# A part that no document or known record needs may belong to a running upload, or to a document that is lost.
+ORPHAN_SECONDS = KEPT_MS // 1000
 
 Epochs = Mapping[str, Epoch]
 
@@ -29,7 +36,8 @@ class Document:
     objects: frozenset[str]  # the keys of the objects that have their content
     is_complete: bool = True  # all of those objects exist
     is_verified: bool = True  # it is complete and not removed, and no deletion threatens its objects
-    is_removed: bool = False  # it is marked as the last snapshot of a deleted stream
+    is_removed: bool = False  # it is marked as retired, or as the last snapshot of a deleted stream
+    retired_ms: int = 0  # when its grace period began
 
     @property
     def index(self) -> Record:
@@ -57,7 +65,7 @@ class Backup:
 
     @property
     def complete(self) -> list[Document]:
-        return [document for document in self.documents if document.is_complete]
+        return [document for document in self.documents if document.is_complete and not document.retired_ms]
 
     @property
     def verified(self) -> list[Document]:
@@ -147,6 +155,29 @@ def surplus_documents(
             staying.append(document)
     needed = sole_descriptions(epochs, staying, retired)
     return [*contained, *(document.key for document in retired if document.key not in needed)]
+
+
+def spared_documents(view: StreamView, backup: Backup, surplus: Collection[str]) -> list[Document]:
+    """Return the `surplus` documents that stay for their grace period. A user's deletion has none."""
+    now_ms = view.ctx.now_ms
+    candidates = []
+    for document in backup.documents:
+        index = document.index
+        is_candidate = document.key in surplus and document.is_complete and index.kind == WATCH_KIND
+        if is_candidate and not (is_output(index.name) or view.trash.hides(index) or is_erased(view, index)):
+            candidates.append(document)
+    kept = [document.index for document in backup.complete if document.key not in surplus]
+    staying = in_grace({each.index: each.retired_ms or now_ms for each in candidates}, kept, now_ms)
+    return [document for document in candidates if document.index in staying]
+
+
+def rank_steps(names: Sequence[str]) -> list[str]:
+    """Order the names of a series' retired multi-host saves, given newest first. The first `SAVES_MAX` get grace.
+
+    The second furthest comes next, because it may have had grace until now, and the caller prunes only the first few.
+    """
+    furthest = sorted(names, key=lambda name: step_of(name) or 0, reverse=True)
+    return list(dict.fromkeys([*furthest[:1], *names[:SAVES_MAX], *furthest[:2], *names]))
 
 
 def surplus_parts(

@@ -19,12 +19,12 @@ from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite
 from protocol.replication.rotation import RESUME_POINTS, Rotation
 from protocol.shares.records import is_shared
-from protocol.streams import holding, pruning
+from protocol.streams import erasure, holding, pruning
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary
 from protocol.streams.trash import KEPT_MS, Deletion, deletion_name
 from protocol.streams.view import Epoch, StreamView
-from protocol.values import Record, State
+from protocol.values import Hlc, Record, State
 
 PENDING_CHECKED_MAX = 100  # a full disk refuses all of them alike
 
@@ -133,7 +133,7 @@ def copy(view: StreamView, run: DeletedRun, stream: str) -> tuple[list[Inherit],
 def purge(view: StreamView, run: DeletedRun) -> list[Declare]:
     """Retire a deleted run's snapshots for good. Held ones stay, and so do protected ones after a guest's deletion."""
     events: list[Declare] = []
-    ends_protections = not _is_by_guest(view, run)
+    ends_protections = not _is_by_guest(view, run.deletions)
     for stream, epoch in _epochs_of(view, run.indexes):
         hidden = {number for number, index in epoch.indexes.items() if view.trash.hides(index)}
         ended = [hold for hold in epoch.holds if ends_protections and not hold.label and hold.position.number in hidden]
@@ -144,14 +144,36 @@ def purge(view: StreamView, run: DeletedRun) -> list[Declare]:
     return events
 
 
-def _is_by_guest(view: StreamView, run: DeletedRun) -> bool:
-    records = filter(None, map(view.ctx.current, run.deletions))
+def purge_erased(view: StreamView) -> list[Declare]:
+    """Retire the deleted runs that a user has purged, also the later snapshots of a writer that was cut off."""
+    events = []
+    for run in deleted_runs(view):
+        until = erasure.erased_until(view.ctx, run.stream)
+        if all(deletion.until <= until for deletion in run.deletions.values()):
+            if any(index.hlc > until for index in run.indexes) and not view.snapshots(run.stream):
+                events.append(erasure.declared(view, run.stream))
+            events += purge(view, run)
+    return events
+
+
+def final_deletions(view: StreamView) -> set[tuple[str, Hlc]]:
+    """Return the runs that a member deleted over a day ago, each with the timestamp up to which its trash ends."""
+    final = set()
+    for name, deletion in view.trash.records().items():
+        is_over = not deletion.undone and view.ctx.now_ms - deletion.at_ms >= KEPT_MS
+        if is_over and view.is_up_to_date() and not _is_by_guest(view, [name]):
+            final.add((deletion.run, deletion.until))
+    return final
+
+
+def _is_by_guest(view: StreamView, deletions: Iterable[str]) -> bool:
+    records = filter(None, map(view.ctx.current, deletions))
     return any(record.origin in view.members.guests for record in records)
 
 
 def recoverable_until_ms(view: StreamView, run: DeletedRun) -> int:
     """Return when the last of a deleted run's snapshots is retired, unless the disks fill up before."""
-    holds = view.retirements.holds(run.stream) if _is_by_guest(view, run) else ()
+    holds = view.retirements.holds(run.stream) if _is_by_guest(view, run.deletions) else ()
     return max([run.at_ms + KEPT_MS, *(hold.until_ms for hold in holds if not hold.released)])
 
 

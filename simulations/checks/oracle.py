@@ -94,6 +94,7 @@ class Oracle(retention.History):
         self.salvage: list[list[Record]] = []  # the artifacts on each destroyed machine's disk, until they are adopted
         self.bucket: dict[RecordKey, Record] = {}  # the versions that are in the bucket now
         self.documents: dict[str, tuple[Record, ...]] = {}  # the bucket's snapshots, by the name of their index
+        self.retired_ms: dict[str, int] = {}  # when the grace period of some of those began
         self.lost_backups: dict[Digest, int] = {}  # when this content was last deleted from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store

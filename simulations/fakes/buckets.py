@@ -77,6 +77,7 @@ class Uploader:
             if new and all(oracle.in_bucket(record.digest) or node.reads(record.digest) for record in new):
                 oracle.bucket |= {record.key: record for record in new}
                 oracle.documents[index.name] = tuple(records)
+                oracle.retired_ms.pop(index.name, None)
                 node.crash_point("crash_after_upload")
                 self.verified |= dict.fromkeys(record.key for record in new)
                 node.count_hit("snapshot_backed_up")
@@ -96,10 +97,15 @@ class Uploader:
             keys = frozenset(record.digest.hex() for record in records)
             if called(name) == stream:
                 is_complete = keys <= objects.keys()
-                documents.append(Document(name, records, keys, is_complete, is_complete))
+                since_ms = oracle.retired_ms.get(name, 0)
+                state = is_complete, is_complete and not since_ms, since_ms > 0, since_ms
+                documents.append(Document(name, records, keys, *state))
         documents.sort(key=lambda document: document.index.order, reverse=True)
         backup = Backup(tuple(documents), tuple(objects.values()))
         surplus = backup_retention.surplus_documents(epochs, backup)
+        for spared in backup_retention.spared_documents(self.node.core.streams, backup, surplus):
+            oracle.retired_ms.setdefault(spared.key, self.node.core.ctx.now_ms)
+            surplus.remove(spared.key)
         parts = backup_retention.surplus_parts(epochs, backup, surplus, (), 0)
         for name in surplus:
             self.node.count_hit("backup_pruned")

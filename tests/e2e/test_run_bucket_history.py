@@ -98,9 +98,9 @@ def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(s
         second, third = Run(two, url), Run(three, url)
         assert second.start() == "step-800.pt"
         assert "was last written in" not in two.said()  # only the home directory differs
-        second.save(*range(1, 6))
+        second.save(*range(1, 9))  # enough to fill the grace period's bound
         objects = len(keys_of(store, url))
-        second.save(*range(6, 11), 900)
+        second.save(*range(9, 14), 900)
         words = shlex.split(two.heard(r"use: (spore restore .*)\n")[1])
         good = words[words.index("--rollback") + 1]
         assert "is live on" in third.restore("--rollback", good, code=1)

@@ -97,7 +97,7 @@ def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path:
         fleet.spore("a", "safe", "--deadline", LONG)
     assert readable(store, url) == {}
 
-    with fleet_with(store, {"url": url}, {"b": {}}, flush_seconds=GENEROUS_SECONDS) as fleet:
+    with fleet_with(store, {"url": url}, {"b": {}}, trash_percent=0, flush_seconds=GENEROUS_SECONDS) as fleet:
         store.gate.fail(100, error(403, "AccessDenied"))
         with pytest.raises(CommandError) as raised:
             adopt_stream(fleet.nodes["b"].folder, "watch/run")

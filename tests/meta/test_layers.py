@@ -113,6 +113,7 @@ ALLOWED_IMPORTS: dict[str, str] = {
         protocol.chunks protocol.clock protocol.composites protocol.errors protocol.names protocol.values protocol.wire
         protocol.streams.summary node.backup.ssh_index node.backup.streams.layout
         storage.errors storage.archive storage.snapshots storage.blobstore.folder_blob storage.blobstore.trees
+        storage.blobstore.trash_entries
     """,
     "protocol/collector": """
         protocol.clock protocol.composites protocol.multimap protocol.names protocol.values

@@ -69,7 +69,7 @@ GUEST_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "retires the protected snapshots of a run that a guest has deleted",
         "protocol/streams/deleting.py",
-        "ends_protections = not _is_by_guest(view, run)",
+        "ends_protections = not _is_by_guest(view, run.deletions)",
         "ends_protections = True",
         HISTORY,
     ),

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from node.agent import procedures
 from node.agent.agent import Agent
+from node.api.handlers.retired import RetiredHandler
 from node.api.run_history import id_of
 from node.api.run_saves import meant_saves
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.composites import Position, is_index
 from protocol.errors import Code
-from protocol.holds import INPUT_LABEL, LABEL, Hold
+from protocol.holds import INPUT_LABEL, LABEL, Cause, Hold
 from protocol.steps import step_of
 from protocol.streams import confirmation, holding, input_holds, save_rollback
 from protocol.streams.confirmation import HoldOutcome
 from protocol.streams.order import snapshots_of
+from protocol.streams.retired import reinstated
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Record
 
@@ -31,6 +34,7 @@ class HistoryHandler:
     """Handles the requests of `spore restore --hold`, `--release` and `--rollback`."""
 
     agent: Agent
+    retired: RetiredHandler
 
     async def hold(self, name: str, label: str, snapshot: str, user: int) -> PlacedHold:
         """Keep a snapshot, or the current one, until its label is released."""
@@ -39,6 +43,10 @@ class HistoryHandler:
             raise ApiError(message, EXIT_USAGE, code=Code.INVALID_NAME)
         if label == INPUT_LABEL:
             raise ApiError(f"spore reserves the label {label}; choose another", EXIT_USAGE, code=Code.INVALID_NAME)
+        async with self.retired.revived(name, snapshot, user, partial(holding.user_hold, label=label)):
+            return await self._hold(name, label, snapshot, user)
+
+    async def _hold(self, name: str, label: str, snapshot: str, user: int) -> PlacedHold:
         view, (snapshot, indexes) = self.agent.core.streams, self._meant(name, snapshot, user)
         held = [hold for hold in self._held(name) if hold.label != INPUT_LABEL]  # a user's hold replaces those
         holds = [holding.user_hold(index, label) for index in indexes]
@@ -81,6 +89,11 @@ class HistoryHandler:
 
     async def rollback(self, name: str, snapshot: str, user: int) -> RolledBack:
         """Make a snapshot or a multi-host save of a run the current one. The next attempt continues it."""
+        protection = partial(holding.protection, cause=Cause.ROLLED_BACK, since_ms=self.agent.now_ms())
+        async with self.retired.revived(name, snapshot, user, protection):
+            return await self._roll_back(name, snapshot, user)
+
+    async def _roll_back(self, name: str, snapshot: str, user: int) -> RolledBack:
         view, run, stream = self.agent.core.streams, short_name(name), stream_of(name)
         snapshot, indexes = self._meant(name, snapshot, user)
         if self.agent.runs.lease(run) is None:
@@ -90,7 +103,8 @@ class HistoryHandler:
             message = f"no reachable node has all parts of this snapshot of {run}; start the nodes that hold it"
             raise ApiError(message, code=Code.UNAVAILABLE)
         if saves := meant_saves(view, name, snapshot, user):
-            await self.agent.runs.roll_back(run, None, lambda: save_rollback.to_saves(view, stream, saves))
+            events = reinstated(view, saves)
+            await self.agent.runs.roll_back(run, None, lambda: events + save_rollback.to_saves(view, stream, saves))
             checkpoint = saves[0].name.removeprefix(f"{stream}/")
             return {"name": run, "snapshot": snapshot, "checkpoint": checkpoint, "step": step_of(checkpoint)}
         await self.agent.runs.roll_back(run, indexes[0], lambda: save_rollback.to_snapshot(view, stream, indexes[0]))
@@ -122,7 +136,7 @@ class HistoryHandler:
         else:
             index = next(filter(view.is_available, known), None)
         if index is None or not is_index(index.name) or view.whole(index) is None:
-            message = f"{short_name(name)} has no such snapshot; `spore restore {short_name(name)} --list` shows all"
+            message = f"{short_name(name)} has no such snapshot; see `spore restore {short_name(name)} --list --all`"
             raise ApiError(message, code=Code.NOT_FOUND)
         _require_access(index, name, user)
         return index

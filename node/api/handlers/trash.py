@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass
+from typing import Any
 
 from node.agent import trash
 from node.agent.agent import Agent
@@ -23,12 +24,13 @@ from node.ipc.folder_names import record_names
 from node.ipc.interface import PutRequest
 from protocol.chunks import Hasher
 from protocol.clock import modified_ns
+from protocol.collector.collector import kept_ms
 from protocol.errors import Code, Reason
 from protocol.names import called, is_folder
 from protocol.replication.removals import standing
 from protocol.replication.undeletion import is_restored, restored_record
 from protocol.values import NodeId, Record
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Trashed, TrashReason
+from storage.blobstore.trash import SECOND_NS, Trashed, TrashReason
 from storage.errors import StoreError
 
 LARGE_AT_ONCE = 3  # restores that are streamed; each occupies one of the four threads for large puts
@@ -130,23 +132,28 @@ class TrashHandler:
         return {**row, "restored_as": "", "error": "; ".join(failures[:NODES_NAMED_MAX])}
 
     async def _submit(self, record: Record, node: NodeId) -> None:
-        request = PutRequest(
-            record.kind,
-            record.name,
-            record.size,
-            record.mode,
-            origin=record.origin,
-            hlc=record.hlc,
-            digest=record.digest.hex(),
-            meta=json.dumps(record.meta),
-            folder=is_folder(record.name),
-        )
         own = self.agent.blobstore.trash
         with own.protected(record.digest):
-            async with aclosing(_verified(record, trash.content(self.agent, node, record.digest))) as blocks:
-                small = record.size <= INLINE_BYTES_MAX
-                await self.puts.put(request, b"".join([block async for block in blocks]) if small else blocks)
+            await adopt_content(self.puts, record, verified(record, trash.content(self.agent, node, record.digest)))
         await asyncio.to_thread(own.evict_first, [record.digest])
+
+
+async def adopt_content(puts: PutHandler, record: Record, blocks: AsyncGenerator[Any]) -> None:
+    """Store verified content under its record's own origin and timestamp."""
+    request = PutRequest(
+        record.kind,
+        record.name,
+        record.size,
+        record.mode,
+        origin=record.origin,
+        hlc=record.hlc,
+        digest=record.digest.hex(),
+        meta=json.dumps(record.meta),
+        folder=is_folder(record.name),
+    )
+    async with aclosing(blocks):
+        small = record.size <= INLINE_BYTES_MAX
+        await puts.put(request, b"".join([block async for block in blocks]) if small else blocks)
 
 
 def _batches(chosen: list[Found]) -> Iterator[list[Found]]:
@@ -161,7 +168,7 @@ def _batches(chosen: list[Found]) -> Iterator[list[Found]]:
     yield batch
 
 
-async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+async def verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Pass the blocks on. Raises ApiError before the end of the stream unless they have the record's digest."""
     hasher = Hasher()
     async with aclosing(blocks):
@@ -183,7 +190,7 @@ def _row(found: Found) -> r.TrashRow:
         "modified_at": modified_ns(record) / SECOND_NS,
         "reason": str(reason),
         "trashed_at": at_ns / SECOND_NS,
-        "expires_at": at_ns / SECOND_NS + KEPT_SECONDS,
+        "expires_at": at_ns / SECOND_NS + kept_ms(reason) / 1000,
         "nodes": found.nodes,
     }
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from node.agent.agent import Agent
 from node.agent.safety.repair import confirm_snapshot, lost_among, verify_ended
 from node.api.downloads import Blocks, Downloads
+from node.api.handlers.retired import RetiredHandler
 from node.api.remains import remains_of
 from node.api.stream_rows import StreamRows
 from node.directories.marks import is_directory
@@ -53,6 +54,7 @@ class WatchHandler:
     """Handles the requests of `spore watch`, `unwatch` and `restore`."""
 
     agent: Agent
+    retired: RetiredHandler | None = None
 
     async def watch(
         self,
@@ -202,6 +204,8 @@ class WatchHandler:
         return Reason(why.code, f"{why} ({about_down_nodes(absent)})")
 
     async def restored(self, name: str, path: str, snapshot: str, user: int) -> SnapshotName:
+        if self.retired and self.retired.listed(name, snapshot, user):  # to a watch, this restore is an edit
+            return {"name": short_name(name), "snapshot": snapshot}
         index = self._readable(name, snapshot, user)
         if is_shared(index):
             raise ApiError(f"{short_name(name)} is a save of several hosts, which no watch continues", EXIT_USAGE)
@@ -226,6 +230,10 @@ class WatchHandler:
 
         With `end`, only that range is sent, and the client must verify it unless the response has a `blake3`.
         """
+        own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
+        if self.retired and not artifact and (listed := self.retired.listed(name, snapshot, user)):
+            size, blocks = await self.retired.part(listed, digest, start, end)
+            return {"size": size, "blake3": "", "agent_directories": own}, blocks
         if artifact:
             record = self._part_of_artifact(called(name).rstrip("/"), snapshot, digest)
         else:
@@ -236,7 +244,6 @@ class WatchHandler:
         if damaged:
             return facts, remains_of(self.agent, record)
         if not (digest or artifact):
-            own = [str(self.agent.directory.absolute()), str(self.agent.store.root)]
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
             facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
         download = await self._downloads.open(record, [span], client_verifies=bool(end) and not artifact)

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from node.backup.removal import delete_objects
 from node.backup.streams.layout import (
     CONTROL,
     CONTROLS,
@@ -45,6 +46,7 @@ from protocol.values import Digest, Record
 MARKER_SECONDS = 900  # an older marker is void: its writer has died. This allows for ten minutes of clock error
 DELETING_SECONDS = 120  # a node deletes for this long at most under one marker
 DELETED_AT_ONCE = 200
+TIME_DIGITS_MAX = 20
 BUNDLED_BYTES_MAX = 256 << 10  # a request costs more than a part of this size
 BUNDLE_BYTES_MAX = 4 << 20  # one part that is still needed keeps its whole bundle
 
@@ -59,6 +61,7 @@ class Inventory:
     doomed: frozenset[str] = frozenset()  # the documents and parts that another node is deleting
     controls: Mapping[str, Record] = field(default_factory=dict)  # by key
     unreadable_controls: tuple[str, ...] = ()
+    retired_ms: Mapping[str, int] = field(default_factory=dict)  # by the key of a `REMOVED` marker that states a time
 
     def has(self, key: str, record: Record) -> bool:
         info = self.objects.get(key)
@@ -83,7 +86,7 @@ class Inventory:
         for key, each in self.snapshots.items():
             objects = frozenset(map(each.key_of, each.records))
             state = (key in self.complete, key in self.verified, self.is_removed(key))
-            documents.append(Document(key, each.records, objects, *state))
+            documents.append(Document(key, each.records, objects, *state, self.retired_ms.get(key + REMOVED, 0)))
         keys = (key for key in self.objects if key.startswith(PARTS))
         parts = tuple(PartObject(key, digest_in(key), self.objects[key].modified) for key in keys)
         controls = tuple(self.controls.values())
@@ -110,7 +113,7 @@ class Inventory:
         return NO_REASON
 
     def is_removed(self, key: str) -> bool:
-        """Whether a document is the last snapshot of a deleted stream."""
+        """Whether a document is retired, or is the last snapshot of a deleted stream."""
         return key + REMOVED in self.objects
 
 
@@ -143,8 +146,16 @@ class StreamReader:
                 elif content is not None:
                     unreadable.append(key)
         controls = self._read_controls(objects)
-        self.inventory = Inventory(objects, snapshots, tuple(unreadable), frozenset(doomed), *controls)
+        times = {key: self._time_in(key, info) for key, info in objects.items() if key.endswith(REMOVED) and info.size}
+        self.inventory = Inventory(objects, snapshots, tuple(unreadable), frozenset(doomed), *controls, times)
         return self.inventory
+
+    def _time_in(self, key: str, marker: Info) -> int:
+        """Return the time in a marker, or 0 if it is damaged. The grace period then begins again."""
+        if self.inventory.objects.get(key) == marker:
+            return self.inventory.retired_ms[key]
+        content = (self._content(marker) or b"")[:TIME_DIGITS_MAX]
+        return int(content) if content.isdigit() else 0
 
     def _read_controls(self, objects: Mapping[str, Info]) -> tuple[dict[str, Record], tuple[str, ...]]:
         """Return this stream's control records, and the keys that are damaged or were replaced since the listing."""
@@ -216,13 +227,15 @@ class StreamArchive(StreamReader):
         key, content = snapshot.encode()
         self.target.write(self.folder + key, InMemory(content))
         self._written[key] = snapshot
-        if self.inventory.is_removed(key):
-            self._delete([key + REMOVED])
+        self.unmark([key])
         if key not in self.survey().verified:
             raise BucketError(f"parts of {self.folder}{key} were deleted during its upload; it is uploaded again")
 
-    def mark_removed(self, key: str) -> None:
-        self.target.write(self.folder + key + REMOVED, InMemory(b""))
+    def mark_removed(self, key: str, content: bytes = b"") -> None:
+        self.target.write(self.folder + key + REMOVED, InMemory(content))
+
+    def unmark(self, documents: Iterable[str]) -> None:
+        self._delete([key + REMOVED for key in documents if self.inventory.is_removed(key)])
 
     def add_controls(self, known: Iterable[Record]) -> None:
         """Store those of a node's control records that the last survey lacks."""
@@ -231,27 +244,32 @@ class StreamArchive(StreamReader):
             self.target.write(self.folder + key, InMemory(content))
             self.inventory = replace(self.inventory, controls={**self.inventory.controls, key: record})
 
-    def prune(self, documents: Collection[str], parts: Collection[str]) -> None:
-        """Delete the `documents` that no stored hold keeps, and the `parts` that no remaining document needs."""
+    def prune(self, documents: Collection[str], parts: Collection[str], retiring: Collection[str] = ()) -> None:
+        """Delete the `documents` that no stored hold keeps, and the `parts` that no remaining document needs.
+
+        The documents in `retiring` begin their grace period. Their marker hides them from the readers of every release.
+        """
         self._delete([key for key in self.inventory.objects if key.startswith(DELETING) and is_void(key)])
-        if documents or parts:
-            self._delete_marked(documents, parts)
+        if documents or parts or retiring:
+            self._delete_marked(documents, parts, retiring)
         surplus = backup_controls.surplus_controls(self.inventory.backup)
         self._delete([key for key, record in self.inventory.controls.items() if record in surplus])
 
-    def _delete_marked(self, documents: Collection[str], parts: Collection[str]) -> None:
+    def _delete_marked(self, documents: Collection[str], parts: Collection[str], retiring: Collection[str]) -> None:
         until = time.monotonic() + DELETING_SECONDS
         marker = self._own_marker = self._own_marker or f"{DELETING}{int(time.time())}-{secrets.token_hex(8)}"
         if is_void(marker, DELETING_SECONDS):  # left by a failed attempt
             self._delete([marker])
             marker = self._own_marker = f"{DELETING}{int(time.time())}-{secrets.token_hex(8)}"
-        self.target.write(self.folder + marker, InMemory("\n".join([*documents, *parts]).encode()))
+        self.target.write(self.folder + marker, InMemory("\n".join([*documents, *retiring, *parts]).encode()))
         inventory = self.survey()
         held = backup_controls.held_documents(inventory.backup, (), int(time.time() * 1000))
         deleted = [key for key in documents if key not in held]
         if time.monotonic() < until:
             self._delete(deleted)
-            self._delete([key + REMOVED for key in deleted if inventory.is_removed(key)])
+            self.unmark(deleted)
+            for key in inventory.snapshots.keys() & set(retiring) - held:
+                self.mark_removed(key, b"%d" % (time.time() * 1000))
             remaining = {key: each for key, each in inventory.snapshots.items() if key not in deleted}
             inventory = self.inventory = replace(inventory, snapshots=remaining)
         unneeded = [] if inventory.unreadable else sorted({*parts} - needed_by(inventory.snapshots.values()))
@@ -262,8 +280,7 @@ class StreamArchive(StreamReader):
         self._own_marker = ""
 
     def _delete(self, keys: Collection[str]) -> None:
-        if keys:
-            self.target.delete([self.folder + key for key in keys])
+        delete_objects(self.target, [self.folder + key for key in keys])
 
 
 def needed_by(snapshots: Iterable[Snapshot]) -> set[str]:

@@ -13,8 +13,11 @@ from node.backup.streams import planning
 from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inventory, StreamArchive
 from node.backup.streams.layout import Snapshot, folder_of, part_key
 from node.backup.streams.targets import SshTarget, Target
-from node.objectstore.values import Source
+from node.objectstore.values import BucketError, Source
+from protocol.collector.buckets import SAVES_MAX
 from protocol.streams import backup_controls, backup_retention
+from protocol.streams.backup_retention import rank_steps
+from protocol.streams.erasure import is_erased
 from protocol.streams.save_retention import replaced_names
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
@@ -117,8 +120,8 @@ class StreamCopier:
         self._uploaded.add(key)
         self.size_bytes += size_bytes
 
-    async def prune(self, has_successor: bool = False) -> bool:
-        """Delete retired snapshots and their parts. A deleted stream keeps its last snapshot, marked as removed.
+    async def prune(self, has_successor: bool = False, has_grace: bool = True) -> bool:
+        """Mark or delete retired snapshots. A deleted stream keeps its last snapshot, marked as removed.
 
         Returns False if that mark must wait, because this node may still lack newer records of the stream.
         """
@@ -128,14 +131,20 @@ class StreamCopier:
         known = backup_controls.known_controls(self._view, self.stream)
         held = backup_controls.held_documents(backup, known, self._context.now_ms())
         kept = held | backup_controls.result_documents(backup)
-        documents = backup_retention.surplus_documents(epochs, backup, has_successor, kept)
+        if erased := self._erased():
+            self._uploaded.update(self.archive.inventory.objects)
+        surplus = {*backup_retention.surplus_documents(epochs, backup, has_successor, kept), *erased}
+        has_grace = has_grace and self._view.ctx.routing.trash_percent != 0
+        spared = backup_retention.spared_documents(self._view, backup, surplus) if has_grace else []
+        documents = sorted(surplus - {each.key for each in spared})
+        retiring = [each.key for each in spared if not each.retired_ms]
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
-        await self._in_thread(partial(self.archive.prune, documents, parts))
+        await self._in_thread(partial(self.archive.prune, documents, parts, retiring))
         self._uploaded.difference_update(parts)
         removed = [key for key in backup_retention.removed_documents(epochs, backup) if key not in held]
         deleted = [each.key for each in backup.verified if self._view.trash.hides(each.index)]
         for key in dict.fromkeys([*removed, *deleted]):
-            if key in documents:
+            if key in surplus:
                 continue
             if self._context.core.anti_entropy.is_catching_up():
                 return False
@@ -145,12 +154,25 @@ class StreamCopier:
             await self._prune_predecessors()
         return True
 
+    def _erased(self) -> list[str]:
+        return [key for key, each in self.archive.inventory.snapshots.items() if is_erased(self._view, each.index)]
+
+    async def erase(self) -> None:
+        """Delete the erased snapshots, and the parts of unfinished uploads. Raises BucketError if any stay."""
+        self._uploaded.update((await self.survey()).objects)
+        if not self._uploaded:
+            return
+        await self._store_controls()  # the ends of its protections
+        await self.prune()
+        if (await self.survey()).unreadable or self._erased():
+            raise BucketError(f"a hold or a damaged object keeps {self.archive.folder}; delete that prefix yourself")
+
     async def _prune_predecessors(self) -> None:
         """Delete the retired steps of a multi-host checkpoint's series. Until now they were the backup's newest."""
-        for name in replaced_names(self._view, self.stream)[:PREDECESSORS_MAX]:
+        for rank, name in enumerate(rank_steps(replaced_names(self._view, self.stream))[:PREDECESSORS_MAX]):
             earlier = StreamCopier(self._context, name, self.archive.target, self._in_thread)
             if (await earlier.survey()).objects:
-                await earlier.prune(has_successor=True)
+                await earlier.prune(has_successor=True, has_grace=rank < SAVES_MAX)
         self._cleared = True
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -24,18 +24,27 @@ from node.backup.verified_cache import VerifiedCache
 from node.objectstore.values import BucketError, ObjectMissingError
 from protocol.backoff import backoff
 from protocol.chunks import CHUNK_BYTES
-from protocol.composites import is_index, position_of, retired_epoch
+from protocol.clock import age_ms
+from protocol.collector.margins import KEPT_MS
+from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, is_index, position_of, retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords, BackupLost, BackupVerified
-from protocol.fleet import ExternalStorage
+from protocol.fleet import WATCH_KIND, ExternalStorage
 from protocol.gossip.capabilities import STREAMS
 from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
 from protocol.shares.records import is_shared
-from protocol.streams.backup_controls import known_controls, leased_run, newest_controls, stream_described_by
+from protocol.streams.backup_controls import (
+    held_documents,
+    known_controls,
+    leased_run,
+    newest_controls,
+    stream_described_by,
+)
+from protocol.streams.backup_retention import is_retired
 from protocol.streams.deleting import indexes_below
 from protocol.streams.leases import lease_of
 from protocol.streams.summary import Summary
@@ -49,6 +58,7 @@ if TYPE_CHECKING:
 PASS_SECONDS, PASSES_BURST = 10.0, 4  # a database that commits all the time costs about 30 requests a minute
 POLL_SECONDS, IDLE_POLL_SECONDS = 0.02, 1.0  # between checks whether a pass is due: without peers, and with them
 PLAIN_POLL_SECONDS = 5.0
+GRACE_POLL_SECONDS = 12 * 3600.0  # each round lists the runs whose grace periods have ended recently
 PASSES_AT_ONCE = 4  # of different streams; each uses up to four of the bucket's threads
 RETRY_SECONDS_MAX, AWAITED_RETRY_SECONDS_MAX = 300.0, 2.0
 IDLE_MAX, READERS_MAX = 64, 8  # streams whose documents stay in memory; the others' are read again
@@ -72,6 +82,8 @@ class BucketState(Protocol):
     def path_of(self, record: Record) -> str | None: ...
 
     def count(self, files: int, size_bytes: int) -> None: ...
+
+    def on_record(self, record: Record) -> None: ...
 
     def on_error(self, problem: Exception) -> None: ...
 
@@ -115,8 +127,18 @@ class BucketStreams:
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_plain_files())
+            group.create_task(self._end_grace_periods())
             while True:
                 group.create_task(self._follow(await self._starting.get()))
+
+    async def _end_grace_periods(self) -> None:
+        """Have the retirements of a week ago applied again, because an idle stream gets no other pass."""
+        while True:
+            await asyncio.sleep(GRACE_POLL_SECONDS)
+            for record in self._context.core.ctx.catalog.below(f"{RETIRED}/{WATCH_KIND}", EPOCH_RECORDS_MAX):
+                if KEPT_MS < age_ms(record.hlc, self._context.now_ms()) < 2 * KEPT_MS:
+                    self._uploads.cache.forget(self._uploads.key, record.key)
+                    self._uploads.on_record(record)
 
     def note(self, record: Record, item: Item | None = None) -> None:
         """Schedule a pass for any record of a stream. With `item`, start it at once and resolve the item."""
@@ -426,6 +448,14 @@ class BucketStreams:
             self._context.report(Report("warning", "external_missing", f"{damage}; an older one is used"))
         return snapshots, damage
 
+    async def retired_records(self, stream: str) -> list[Record]:
+        """Return the stored records of the snapshots that are retired, marked or not. Raises BucketError."""
+        inventory = (await self._reader(stream, fresh=True)).inventory
+        epochs = self._context.core.streams.epochs(stream)
+        backup = inventory.backup
+        retired = (each for each in backup.documents if each.is_removed or is_retired(epochs, backup, each.index))
+        return [record for each in retired for record in each.records if inventory.locate(record)]
+
     async def exchange_controls(self, stream: str) -> Inventory:
         """Store the control records that the bucket lacks, and return a listing from after that. Raises BucketError."""
         sending = self._uploads.sending
@@ -435,7 +465,11 @@ class BucketStreams:
             archive.inventory = reader.inventory  # its documents need not be read again
         before: Inventory = await sending.run(archive.survey)
         await sending.run(partial(archive.add_controls, known_controls(self._context.core.streams, stream)))
-        if archive.inventory is not before:
+        held = held_documents(archive.inventory.backup, (), self._context.now_ms())
+        kept = self._context.core.streams.snapshots(stream)
+        revived = [key for key in held if before.is_removed(key) and before.snapshots[key].index in kept]
+        await sending.run(partial(archive.unmark, revived))
+        if revived or archive.inventory is not before:
             await sending.run(archive.survey)
         return archive.inventory
 
@@ -470,7 +504,7 @@ class BucketStreams:
 
         return read
 
-    async def remains(self, record: Record) -> AsyncIterator[bytes]:
+    async def remains(self, record: Record) -> AsyncGenerator[bytes]:
         """Yield a part's unverified bytes, even if its object has the wrong size. Raises BucketError."""
         sending = self._uploads.sending
         reader = await self._reader(called(record.name), fresh=False)

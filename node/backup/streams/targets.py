@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shlex
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -22,6 +23,7 @@ from node.backup.ssh_copy import Item, SshBackup
 from node.backup.streams.layout import CONTROLS, DELETING, PARTS, SNAPSHOTS
 from node.objectstore.values import ANYTHING, Info, Source
 from protocol.chunks import CHUNK_BYTES
+from protocol.streams.backup_retention import ORPHAN_SECONDS
 from protocol.values import NO_DIGEST, Record
 from storage.errors import BlobChangedError
 
@@ -77,7 +79,7 @@ class BucketTarget:
 
 
 class SshTarget:
-    """Raises what `SshBackup` raises. Listed files have no time: only one node at a time runs this backup."""
+    """Raises what `SshBackup` raises. A listed file's time is the present, or 0 after `ORPHAN_SECONDS`."""
 
     def __init__(self, copy: SshBackup, scratch: Callable[[int], Path]) -> None:
         """`scratch(size)` returns an unused local path on a disk with that much space."""
@@ -86,13 +88,15 @@ class SshTarget:
     def objects(self, prefix: str) -> Iterator[Info]:
         listing = f"{INCOMING}list-{os.urandom(8).hex()}"  # a command's output is limited in size
         folders = " ".join(shlex.quote(prefix + folder) for folder in (CONTROLS, DELETING, PARTS, SNAPSHOTS))
-        find = f"find {folders} -type f -exec wc -c {{}} + > {listing}"
+        is_recent = f"-mtime -{ORPHAN_SECONDS // 86_400}"
+        find = f"find {folders} -type f -exec wc -c {{}} + > {listing} && find {folders} {is_recent} >> {listing}"
         self._copy.run(f"mkdir -p {INCOMING} {folders} && find {INCOMING} -type f -mtime +1 -delete && {find}")
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
             lines = self._copy.fetch(listing, Path(folder), remove=True).read_text(errors="replace").splitlines()
+        recent = dict.fromkeys(lines, int(time.time()))
         for size, _, key in (line.strip().partition(" ") for line in lines):
             if size.isdecimal() and key.startswith(prefix):
-                yield Info(key.replace("//", "/"), int(size), "")
+                yield Info(key.replace("//", "/"), int(size), "", recent.get(key, 0))
 
     def read(self, info: Info, write: Write) -> None:
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:

@@ -26,6 +26,7 @@ NAMED_MAX = 3
 
 # JSON: RestoreResult
 # JSON with `--list`: list[ListedSnapshot]
+# JSON with `--list --all`: list[RetiredRow]
 # JSON with `--hold`: PlacedHold
 # JSON with `--release`: ReleasedHold
 # JSON with `--rollback`: RolledBack | RestoreResult
@@ -45,6 +46,7 @@ NAMED_MAX = 3
 @click.option("--only", metavar="GLOB", multiple=True, help="Restore only this path, or these matches. Repeatable.")
 @click.option("--keep-extra", is_flag=True, help="Leave local files that the snapshot does not have.")
 @click.option("--list", "listing", is_flag=True, help="List the snapshots instead, and why each is kept.")
+@click.option("--all", "retired", is_flag=True, help="With --list, also list the retired snapshots in the trash.")
 @click.option("--rollback", metavar="ID", help="Make a run continue from this snapshot; with PATH, restore it too.")
 @click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
 @click.option("--release", metavar="LABEL", help="End a hold.")
@@ -59,6 +61,7 @@ def restore(
     only: tuple[str, ...],
     keep_extra: bool,
     listing: bool,
+    retired: bool,
     rollback: str | None,
     hold: str | None,
     release: str | None,
@@ -80,16 +83,18 @@ def restore(
     changes_run = any(option is not None for option in (rollback, hold, release))
     if only and (listing or changes_run):
         raise CommandError("--only cannot be combined with --list, --rollback, --hold or --release", EXIT_USAGE)
+    if retired and not listing:
+        raise CommandError("--all applies only to --list", EXIT_USAGE)
     if stores and changes_run:
         raise CommandError("--store only reads; `spore adopt` the directory to change a run", EXIT_USAGE)
     target = path or Path(Path(watched).name)
     node_of = partial(_node_of, directory, to, watched)
     if stores:
         with opened(stores, to) as (store, data):
-            _from_stores(store, data, watched, None if listing else target, choice, keep_extra, as_json, only)
+            _from_stores(store, data, watched, None if listing else target, choice, keep_extra, as_json, only, retired)
     elif listing:
         with node_of() as data:
-            _list(data, watched, as_json)
+            _list(data, watched, as_json, retired)
     elif hold is not None:
         with node_of(holds=True) as data:
             facts = _hold(data, watched, hold, choice)
@@ -143,10 +148,13 @@ def _check_options(
         raise CommandError("--snapshot names one snapshot; leave --at and --from out", EXIT_USAGE)
 
 
-def _list(data: Path, name: str, as_json: bool) -> None:
+def _list(data: Path, name: str, as_json: bool, with_retired: bool) -> None:
+    from node.restore.retired import kept_snapshots, retired_snapshots
     from node.run.hosts.restored_saves import RunSaves
 
-    _print_snapshots([*ask(data, "snapshots", name=name), *RunSaves(data, name).listed()], as_json)
+    retired = retired_snapshots(data, name, _warn) if with_retired else []
+    kept = kept_snapshots(data, name) if retired else ask(data, "snapshots", name=name)
+    _print_snapshots([*kept, *RunSaves(data, name).listed(), *retired], as_json)
 
 
 def _from_stores(
@@ -158,6 +166,7 @@ def _from_stores(
     keep_extra: bool,
     as_json: bool,
     only: tuple[str, ...],
+    retired: bool,
 ) -> None:
     """Restore from the directories of `--store`. Without a `target`, list the snapshots."""
     from node.recovery.artifacts import restore_version, version_rows
@@ -167,7 +176,7 @@ def _from_stores(
     is_directory = name.removeprefix("watch/") in store.directories()
     versions = [] if is_directory else version_rows(store, name)
     if target is None:
-        _print_snapshots(versions, as_json) if versions else _list(data, name, as_json)
+        _print_snapshots(versions, as_json) if versions else _list(data, name, as_json, retired)
         return
     store.require_outside(target)
     doubt = "" if choice.snapshot else store.doubt(name) if is_directory else store.gap(name)
@@ -292,6 +301,8 @@ def _print_snapshots(rows: list[dict[str, Any]], as_json: bool) -> None:
 def _state(row: dict[str, Any]) -> str:
     if not row["available"]:
         return "unavailable"
+    if row.get("rule") == "retired":
+        return "retired"
     return "durable" if row["durable"] else "not durable"
 
 

@@ -12,13 +12,36 @@ from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_conflict_copies
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
+from node.render.text import (
+    LISTED_MAX,
+    Fields,
+    counted,
+    in_bytes,
+    in_time,
+    plain,
+    print_json,
+    print_result,
+    print_table,
+    short,
+)
 from node.workflows.errors import row_code
-from node.workflows.removal import remove_listed, select_expired, select_matches, select_named, select_version
+from node.workflows.removal import (
+    purge,
+    remove_listed,
+    select_expired,
+    select_matches,
+    select_named,
+    select_purged,
+    select_version,
+)
 from node.workflows.resolution import MISSING, resolve
 from protocol.errors import Code
 
 WATCHED = "watch/"
+NOT_PURGED = (
+    "Copies can remain in watched and restored directories, conflict copies, mirrors, a bucket's own versioning, and "
+    "for content up to 64 KiB in its writer's WAL. Replace a leaked secret."
+)
 SHOWN_MAX = 10  # names in the confirmation prompt
 
 
@@ -36,6 +59,7 @@ class _Options:
 
 # JSON: Removed
 # JSON with `GLOB`: RemovedMany
+# JSON with `--purge`: Purged
 # JSON with `--dry-run`: RemovalPreview
 @command("spore rm model/old.pth", "spore rm 'game/*' --expire 30d --dry-run", wide=True)
 @click.argument("name")
@@ -43,20 +67,35 @@ class _Options:
     "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
 )
 @click.option("--version", metavar="V", default="", help="Delete only this version, as listed by `spore versions`.")
+@click.option("--purge", "purges", is_flag=True, help="Also erase it from the trash and the backups. There is no undo.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not prompt. Scripts need this to delete a whole kind.")
-def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, directory: Path, as_json: bool) -> None:
+def rm(
+    name: str,
+    expire: float | None,
+    version: str,
+    purges: bool,
+    dry_run: bool,
+    yes: bool,
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Delete artifacts on every node.
 
     NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
     version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except a multi-host
     checkpoint that is deleted without its run. For a local path or the end of a name, the command shows the full name
-    and asks first.
+    and asks first. --purge also accepts a name that is deleted already, and exits 1 if copies may remain.
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
+    if purges and (version or expire is not None):
+        raise CommandError("--purge erases whole names and cannot be combined with --version or --expire", EXIT_USAGE)
     options = _Options(dry_run, yes, as_json)
     with Client(directory) as client:
+        if purges:
+            _purge(client, name, options)
+            return
         if expire is not None:
             _expire(client, name, expire, options)
             return
@@ -67,6 +106,28 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
             if error.code not in MISSING or not (dry_run or isinstance(error, AgentResponseError)):
                 raise
             remove(_meant(directory, name, error, options), options)
+
+
+def _purge(client: Client, pattern: str, options: _Options) -> None:
+    live, names = select_purged(client, pattern)
+    listed = "".join(f"would erase {plain(name)}\n" for name in names)
+    if options.dry_run:
+        click.echo(listed, err=options.as_json, nl=False)
+        _print_dry_run(live, options)
+        return
+    if options.asks:
+        _ask(f"{listed}Erase all versions on every node and in the backups? This cannot be undone. [y/N] ")
+    elif not options.yes:
+        raise CommandError("--purge cannot be undone; add --yes", code=Code.INVALID_REQUEST)
+    facts = purge(client, live, names)
+    print_result(facts, options.as_json, f"{counted(len(facts['purged']), 'name')} purged\n{NOT_PURGED}")
+    problems = [f"{row['name']} was not deleted: {row['why']}" for row in facts["refused"]]
+    problems += [f"{row['name']} may still have copies: {row['why']}" for row in facts["remaining"]]
+    for problem in problems:
+        click.echo(plain(f"spore: {problem}"), err=True)
+    if problems:
+        message = "copies may remain; an upgraded node erases a purged name when it learns of the purge"
+        raise CommandError(message, code=row_code([*facts["refused"], *facts["remaining"]][0], Code.CONFLICT))
 
 
 def _meant(directory: Path, text: str, error: CommandError, options: _Options) -> str:

@@ -10,11 +10,13 @@ from node.cli.options import ask, command
 from node.cli.stores import locations, opened, store_option
 from node.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 
+NAMED_MAX = 3  # nodes for each reason that the trash has nothing
+
 Row = dict[str, Any]
 
 
 # JSON: list[RunRow]
-# JSON with `NAME`: RunDetails
+# JSON with `NAME`: ShownRun
 @command("spore runs run7", wide=True)
 @click.argument("name", required=False)
 @click.option("--to", metavar="URL", help="Show the runs that `spore run --to` stored in this bucket.")
@@ -29,19 +31,27 @@ def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: 
     stores, to = locations(stores, to)
     if stores:
         with opened(stores, to) as (_, served):
-            rows = ask(served, "runs", name=name or "")
+            rows = _rows(served, name)
     elif to is not None:
         from node.run.agent.bucket_access import runs_in
 
-        rows = runs_in(directory, to, name)
+        rows = runs_in(directory, to, name, _rows)
     else:
-        rows = ask(directory, "runs") if name is None else ask(directory, "runs", name=name)
+        rows = _rows(directory, name)
     if name is not None:
         print_json(rows[0]) if as_json else _print_run(rows[0])
     elif as_json:
         print_json_rows(rows)
     else:
         _print_runs(rows)
+
+
+def _rows(data: Path, name: str | None) -> list[Row]:
+    if name is None:
+        return list(ask(data, "runs"))
+    from node.run.hosts.restored_saves import RunSaves
+
+    return [row | {"history": RunSaves(data, name).reach()} for row in ask(data, "runs", name=name)]
 
 
 def _print_runs(rows: list[Row]) -> None:
@@ -90,6 +100,7 @@ def _print_run(row: Row) -> None:
         ("saved", _save(row["step"], row["checkpoint"], row["saved_time"])),
         ("durable", _save(row["durable_step"], row["durable_checkpoint"], row["durable_time"])),
         *(("", remark) for remark in _remarks(row)),
+        *_reach(row["name"], row["history"]),
     ]
     for label, text in lines:
         print(plain(f"{label:9}{text}"))
@@ -106,6 +117,20 @@ def _print_run(row: Row) -> None:
         if attempt["command"] not in ("", before):
             print(plain(f"command from attempt {attempt['number']}: {attempt['command']}"))
         before = attempt["command"]
+
+
+def _reach(name: str, history: Row) -> list[tuple[str, str]]:
+    """Say how far back the kept snapshots and the trash reach."""
+    lines = [("history", _back_to(history["oldest_kept"])), ("trash", _back_to(history["oldest_retired"]))]
+    if history["oldest_retired"]:
+        return [*lines, ("", f"see `spore restore {name} --list --all`")]
+    lines += [("", f"{node} keeps none: {why}") for node, why in sorted(history["no_room"].items())[:NAMED_MAX]]
+    lines += [("", f"{node} was not asked: {why}") for node, why in sorted(history["not_asked"].items())[:NAMED_MAX]]
+    return lines
+
+
+def _back_to(row: Row | None) -> str:
+    return f"back to {_save(row['step'], row['checkpoint'], row['time'])}" if row else "no snapshot"
 
 
 def _save(step: int | None, checkpoint: str, seconds: float | None) -> str:

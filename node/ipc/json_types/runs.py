@@ -34,7 +34,7 @@ class SnapshotFields(TypedDict):
 
 class Retention(TypedDict):
     # The rule that keeps it: `current`, `held`, `protected`, `last_saves`, `last_changes`, `hourly`, `hour_older`,
-    # `day_older`, `last_complete`, `before_deletion`, `replicating`, `other_writer` or `surplus`.
+    # `day_older`, `last_complete`, `before_deletion`, `replicating`, `other_writer`, `surplus` or `retired`.
     rule: str
     kept: str  # the reason as text
     kept_until: float | None  # null unless time ends it
@@ -48,6 +48,27 @@ class SnapshotRow(SnapshotFields, Retention):
 
 class ListedSnapshot(SnapshotRow):
     hosts: NotRequired[int]  # for a save of a multi-host checkpoint
+
+
+class RetiredRow(ListedSnapshot):
+    shares: NotRequired[list[str]]  # for a retired save: the id of each host's index, for `part`
+    with_saves: NotRequired[list[str]]  # for a retired save: the ids of all retired saves of its step
+
+
+class TrashGaps(TypedDict):
+    no_room: dict[str, str]  # why each of these nodes keeps no retired snapshots
+    not_asked: dict[str, str]  # why each of these nodes and buckets did not answer
+
+
+class RetiredListing(TrashGaps):
+    snapshots: list[RetiredRow]
+
+
+class RunReach(TrashGaps):
+    """How far back a run can go."""
+
+    oldest_kept: ListedSnapshot | None
+    oldest_retired: RetiredRow | None
 
 
 class WatchRow(SnapshotFields):
@@ -207,6 +228,10 @@ class RunRow(RunSummary, RunHealthFields):
 
 class RunDetails(RunRow):
     attempts: list[AttemptRow]
+
+
+class ShownRun(RunDetails):
+    history: RunReach
 
 
 class RunRead(TypedDict):

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from node.ipc.errors import CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.locations import Location
 from node.objectstore.values import BucketError
+from node.restore.retired import retired_snapshots
 from node.restore.workflow import advice_on_damage
 from node.run.agent.bucket import POLL_SECONDS, BucketLease, DamagedLeaseError, prepare_node, run_names
 from node.run.logs import print_log, print_note
@@ -37,6 +39,8 @@ from protocol.streams.summary import short_name, stream_of
 
 DELETION_SECONDS = 150.0  # for another node to finish the deletion that it has announced
 REFRESH_SECONDS = 5.0  # for `logs --follow`; each refresh lists two streams twice
+
+RowsOf = Callable[[Path, str | None], list[dict[str, Any]]]  # asks an agent for all runs, or for one
 
 
 @contextmanager
@@ -71,7 +75,7 @@ def node_for_run(
             stack.enter_context(lease.held_for_rollback())
         directory = stack.enter_context(_temporary_node(data, location, run))
         adopted = _adopt_run(directory, name, say, needs_current)
-        if not adopted["found"]:
+        if not (adopted["found"] or retired_snapshots(directory, name, say)):
             raise CommandError(f"{url} has no snapshot of {name}; check the name and the URL", code=Code.NOT_FOUND)
         if name == run:
             for other in sorted(lease.watches):
@@ -109,7 +113,7 @@ def _adopt_if_readable(directory: Path, name: str) -> bool:
         return False
 
 
-def runs_in(data: Path, url: str, name: str | None) -> list[dict[str, Any]]:
+def runs_in(data: Path, url: str, name: str | None, rows_of: RowsOf) -> list[dict[str, Any]]:
     """Return the rows of `spore runs` for a bucket, or only that of the run `name`. Raises CommandError.
 
     No cluster knows these runs. Their leases give the states, and a temporary node reads the rest from the bucket.
@@ -120,7 +124,7 @@ def runs_in(data: Path, url: str, name: str | None) -> list[dict[str, Any]]:
         rows = []
         if any(lease_fields.values()):
             with _temporary_node(data, location, "runs") as directory:
-                rows = _run_rows(directory, lease_fields)
+                rows = _run_rows(directory, lease_fields, partial(rows_of, directory, name))
     if name is None:
         return rows
     if not rows:
@@ -137,13 +141,16 @@ def _lease_fields(location: Location, run: str) -> dict[str, Any]:
         return {"name": run}
 
 
-def _run_rows(directory: Path, lease_fields: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
+def _run_rows(
+    directory: Path, lease_fields: dict[str, dict[str, Any]], ask: Callable[[], list[dict[str, Any]]]
+) -> list[dict[str, Any]]:
     """Have a temporary node adopt and list some runs. It cannot see their machines, so the leases give the states."""
     for run in lease_fields:
         if _adopt_if_readable(directory, run):
             _ensure_lease(directory, run)
     with Client(directory) as client:
-        return [row | lease_fields[row["name"]] for row in client.ask("runs")]
+        rows = ask() if client.ask("runs") else []
+    return [row | lease_fields[row["name"]] for row in rows]
 
 
 def print_log_in(data: Path, url: str, run: str, host: int, lines: int, follow: bool) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from node.ipc.errors import AgentResponseError, CommandError
 from node.restore.publication import Aside, move
+from node.restore.retired import kept_snapshots, retired_listing, retired_snapshots
 from node.restore.selection import Selection
 from node.restore.source import LOCAL_CODES
 from node.restore.workflow import Restored, restore, salvage_save
@@ -23,6 +24,7 @@ from storage.portable.shares import Row
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import ASIDE
 
+REACH_SECONDS = 3.0  # `spore runs NAME` waits this long for a node that hangs
 NAMED_MAX = 5  # paths in one message
 # The fields that mean the same in the row of a save and in that of a snapshot.
 _COMMON_FIELDS = (
@@ -45,6 +47,15 @@ class RunSaves:
     def listed(self) -> list[Row]:
         """Return the whole saves with the fields of a snapshot's row. An older agent states no id, and lists none."""
         return [_as_snapshot(row) for row in self._known if row["whole"] and "snapshot" in row]
+
+    def _kept(self) -> list[Row]:
+        return kept_snapshots(self._directory, self._name)
+
+    def reach(self) -> Row:
+        """Say how far back the run can go, as `RunReach`."""
+        listing = retired_listing(self._directory, self._name, REACH_SECONDS)
+        retired = listing.pop("snapshots")
+        return listing | {"oldest_kept": _oldest([*self._kept(), *self.listed()]), "oldest_retired": _oldest(retired)}
 
     def with_id(self, save_id: str) -> list[Row]:
         """Return the save with this id and the others of its step, or [] if no save has the id.
@@ -87,6 +98,11 @@ class RunSaves:
         is_current = at is None and not (node or snapshot)
         step = self.current() if is_current else self.with_id(snapshot)
         options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn, "salvage": True}
+        if snapshot and not step and snapshot not in (row["snapshot"] for row in self._kept()):
+            retired = {row["snapshot"]: row for row in retired_snapshots(self._directory, self._name, warn)}
+            if ids := retired.get(snapshot, {}).get("with_saves"):
+                return self._restore_retired(folder, [retired[each] for each in ids], only, warn)
+            options["retired"] = retired.get(snapshot)
         if not step:  # a save always comes with the current snapshot
             options |= {"at": at, "node": node, "snapshot": snapshot}
         if only is not None:
@@ -101,6 +117,21 @@ class RunSaves:
         if is_current and not newest["available"]:
             warn(f"{newest['path']} is skipped, because some of it is on no reachable node")
         return self._restore_with_step(folder, step, options)
+
+    def _restore_retired(
+        self, folder: Path, step: list[Row], only: Selection | None, warn: Callable[[str], None]
+    ) -> Restored:
+        """Restore only the retired saves of one step, because the run may have no snapshot left."""
+        facts = {key: step[0][key] for key in ("snapshot", "time", "node", "checkpoint", "step")}
+        restored = Restored(self._name, files=0, bytes=0, **facts)
+        aside = Aside(str(folder.resolve()))
+        with usage_errors(writing=folder):
+            folder.mkdir(parents=True, exist_ok=True)
+            for row in step:
+                save = row | {"name": f"{self._name}/{row['checkpoint']}", "path": row["checkpoint"]}
+                salvage_save(self._directory, save, folder, only, aside, restored)
+        _warn_of_set_aside(folder, aside, warn)
+        return restored
 
     def _restore_with_step(self, folder: Path, step: list[Row], options: dict[str, Any]) -> Restored:
         """Restore the current snapshot, and then all ranks' files of one step's saves. The result counts both.
@@ -177,6 +208,12 @@ class RunSaves:
                 restored.bytes += sum(file["size"] for file in files)
         _warn_of_set_aside(folder, aside, options["warn"])
         return restored
+
+
+def _oldest(rows: list[Row]) -> Row | None:
+    """Return the oldest available snapshot, preferring those with a checkpoint."""
+    available = (row for row in rows if row["available"])
+    return min(available, key=lambda row: (not row["checkpoint"], row["time"]), default=None)
 
 
 def _put_back(folder: Path, restored: Restored) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -108,6 +109,7 @@ def test_only_a_retirement_deletes_and_never_the_newest_snapshot() -> None:
 def test_pruning_a_deleted_stream_is_unfinished_until_its_snapshot_is_marked(catching_up: bool) -> None:
     stored(target := Memory(), NEW)
     context = Mock()
+    context.core.streams.ctx.current.return_value = None
     context.core.streams.ctx.catalog.below.return_value = []
     context.core.streams.ctx.catalog.versions.return_value = ()
     context.core.streams.epochs.return_value = epochs(retirement=Retirement(5, through=4))
@@ -124,6 +126,7 @@ def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
     before = set(target.contents)
     context = Mock()
     view = context.core.streams
+    view.ctx.current.return_value = None
     view.ctx.catalog.below.return_value = []
     view.ctx.catalog.versions.return_value = ()
     view.trash.hides.return_value = False
@@ -141,14 +144,32 @@ def test_pruning_does_not_rely_on_a_retirement_whose_commit_fails() -> None:
     assert set(target.contents) == before
 
 
+def test_a_retired_snapshot_is_hidden_at_once_and_deleted_after_its_grace_period() -> None:
+    stored(target := Memory(), OLD, NEW)
+    context = Mock()
+    view = context.core.streams
+    view.ctx.current.return_value = view.trash.hides.return_value = None
+    view.ctx.catalog.below.return_value = view.ctx.catalog.versions.return_value = ()
+    view.ctx.names_being_committed.return_value = ()
+    view.epochs.return_value = epochs(NEW, retirement=BY_WRITER)
+    for days, expected in ((0, [NEW, OLD]), (6, [NEW, OLD]), (8, [NEW])):
+        view.ctx.now_ms = (time.time() + days * 86_400) * 1000
+        copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
+        copier.archive.survey()
+        asyncio.run(copier.prune())
+        inventory = copier.archive.survey()
+        assert ([*inventory.complete.values()], [*inventory.verified.values()]) == (expected, [NEW])
+    assert len(target.contents) == len(NEW.records) + 1
+
+
 def test_a_part_without_a_snapshot_is_deleted_once_it_is_old_unless_a_document_is_unreadable() -> None:
     archive = stored(target := Memory(), NEW)
     target.contents[FOLDER + part_key(record(9).digest)] = b"9"
     assert pruned(archive, {}) == [1, 3, 4, 9]
     target.contents[later := f"{FOLDER}snapshots/ff.jsonl.gz"] = gzip.compress(b'{"format": 2, "bundles": {}}\n')
-    assert pruned(archive, {}, now=10_000) == [1, 3, 4, 9]
+    assert pruned(archive, {}, now=1_000_000) == [1, 3, 4, 9]
     del target.contents[later]
-    assert pruned(archive, {}, now=10_000) == [1, 3, 4]
+    assert pruned(archive, {}, now=1_000_000) == [1, 3, 4]
 
 
 def test_a_snapshot_is_not_verified_while_another_node_deletes_its_parts() -> None:

@@ -1,0 +1,38 @@
+"""A retired snapshot is as private as it was while it was kept."""
+
+import asyncio
+from dataclasses import replace
+from unittest.mock import MagicMock
+
+import pytest
+
+from node.api.handlers.retired import RetiredHandler
+from node.ipc.errors import ApiError
+from protocol.collector.snapshots import Retired
+from protocol.errors import Code
+from tests.node.backup.test_stream_archive import NEW, OLD
+
+OWNER, OTHER = 1000, 1001
+
+
+def test_another_user_gets_no_part_of_a_private_snapshot() -> None:
+    private = replace(OLD.index, meta=(*OLD.index.meta, ("private_to", str(OWNER))))
+    public = replace(NEW.index, meta=(*NEW.index.meta, ("private_to", "")))
+    agent = MagicMock(in_thread=asyncio.to_thread)
+    view = agent.core.streams
+    agent.core.ctx.scope = view.whole.return_value = view.trash.hides.return_value = None
+    view.ctx.current.return_value = None
+    agent.blobstore.trash.no_room.return_value = ""
+    agent.blobstore.trash.retired.return_value = [Retired(private, OLD.records[:-1]), Retired(public, NEW.records[:-1])]
+    handler = RetiredHandler(agent, MagicMock())
+    new, old = (row["snapshot"] for row in asyncio.run(handler.retired("run7", 0))["snapshots"])
+    assert handler.listed("run7", old, OWNER)
+    for refused, code in (
+        (lambda: handler.listed("run7", old, OTHER), Code.PERMISSION_DENIED),
+        (handler.revived("run7", old, OTHER, MagicMock()).__aenter__, Code.PERMISSION_DENIED),
+        (lambda: handler.part(handler.listed("run7", new, OTHER), OLD.records[0].digest.hex(), 0, 0), Code.UNAVAILABLE),
+    ):
+        with pytest.raises(ApiError) as raised:
+            asyncio.run(refused())
+        assert raised.value.code is code
+    agent.blobstore.open_trashed.assert_not_called()
