@@ -50,6 +50,7 @@ LogEvent = Literal[
     "damaged",  # A stored file failed verification.
     "copies_found",  # The agent found copies that the manifest did not list.
     "root_imported",  # The agent added records from its root that the manifest lacked.
+    "root_changed",  # The root is missing, empty or another one than before.
     "root_not_imported",  # The root has data that only `spore adopt` imports.
     "keys_exposed",  # A copy of the data directory had lost its file modes.
     "mate_found",  # A node shares this root without being configured to.

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import SystemRandom
 
 from node.agent import erasure, guest_access, periodic, trash
+from node.agent.absent_content import AbsentContent
 from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
@@ -119,7 +120,8 @@ class Agent(AgentContext):
         self.watches = Watches(self, self.streams, self.runs.live_node)
         obstacles = Obstacles(self, self.watches, self.limits, self.external)
         self.run_monitor = RunMonitor(self, self.runs, obstacles, self.is_snapshot_durable)
-        self.alerts = Alerts(self, self.run_monitor)
+        self.absent_content = AbsentContent(self)
+        self.alerts = Alerts(self, self.run_monitor, self.absent_content)
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
@@ -158,6 +160,8 @@ class Agent(AgentContext):
         await self.watches.start()
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")
         self.enrollment.start()
+        self.absent_content.refresh()
+        self.spawn(self.persist(self.absent_content.follow))
         self.alerts.start()
         self.spawn(self.persist(self.runs.end_abandoned))
         self.spawn(self.persist(erasure.erase_trash, self), permanent="periodic: erase_trash")
@@ -261,11 +265,12 @@ class Agent(AgentContext):
         )
         self.stage = Stage.BLOBSTORE
         written = self.catalog.covered()
-        await revalidate_copied_root(self, self.root_hashing)
+        missing = await revalidate_copied_root(self, self.root_hashing, bool(written))
         is_founder = self._is_issuer and not membership.has_joined
         await RootImport(self, self.catalog, self.root_hashing, self._recovered).run(is_founder)
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_replaced_versions(self)
+        await self.absent_content.open(missing)
         await self._clean_up(written if self._recovered_all else [])
 
     async def _clean_up(self, journals: list[str]) -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from node.agent import procedures
+from node.agent.absent_content import AbsentContent
 from node.alerts.delivery import deliver
 from node.alerts.payload import notice_of_test, payload_of
 from node.alerts.settings import AlertSettingsError, Settings, load_settings
@@ -41,7 +42,8 @@ FLUSH_SECONDS = 20.0  # three attempts
 class Alerts:
     """Call `start` once the core exists."""
 
-    def __init__(self, context: AgentContext, runs: RunSource) -> None:
+    def __init__(self, context: AgentContext, runs: RunSource, absent: AbsentContent) -> None:
+        self._absent = absent
         self._context, self._runs = context, runs
         self._inputs = Inputs()
         self._settings = Settings()
@@ -127,6 +129,7 @@ class Alerts:
     async def _follow_settings(self) -> None:
         context = self._context
         while True:
+            self._inputs.root_alert = self._absent.alert
             await self._read_settings()
             if context.core.ctx.routing.max_bytes is not None:
                 self._inputs.held_bytes = (await context.space_state()).held_bytes

@@ -6,9 +6,11 @@ Private files need no such pass: they are revalidated when they are read.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from os.path import lexists
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from protocol.values import Batch, Place
@@ -40,18 +42,26 @@ class RootHashing:
         self.done_bytes += read_bytes
 
 
-async def revalidate_copied_root(context: AgentContext, hashing: RootHashing) -> None:
+async def revalidate_copied_root(context: AgentContext, hashing: RootHashing, has_journal: bool) -> list[Place]:
+    """Return the locations that the root lacks, if it is another one than before or has lost its journal."""
     manifest = context.manifest
     status = await context.in_thread((context.store.own / "store").stat)
     ctime = str(status.st_ctime_ns)
-    if manifest.fact(FACT) == ctime:
-        return
+    if manifest.fact(FACT) == ctime and has_journal:
+        return []
+    missing: list[Place] = []
     changed: list[Place] = []
     after = ""
     while page := await manifest.queries.places(after, PAGE):
         await context.in_thread(changed.extend, (each for each in page if seems_modified(context.store.root, each)))
+        await context.in_thread(missing.extend, _missing_among(context.store.root, page))
         after = page[-1].path
     intact = await context.in_thread(hashing.intact_among, context.blobstore.trees, changed)
     with suppress(ManifestFailedError):  # an agent must start on a full disk; the next start tries again
         await manifest.apply([Batch(places=intact)])
         await manifest.set_fact(FACT, ctime)
+    return missing
+
+
+def _missing_among(root: Path, places: Sequence[Place]) -> Iterator[Place]:
+    return (place for place in places if not lexists(root / place.path))

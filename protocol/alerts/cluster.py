@@ -78,15 +78,18 @@ def is_quota_short(held_bytes: int, max_bytes: int | None, was_short: bool) -> b
 def observe_holders(
     view: StreamView, reports: dict[NodeId, NodeReport], sent: Collection[Key], wait_ms: int, found: Observation
 ) -> None:
-    """Add an alert for each persistent holder that is nearly full. `sent` has the keys of the open alerts."""
+    """Add the alerts about persistent holders that are nearly full or have another root. `sent` has the open ones."""
     members = view.members
     for node in (view.ctx.node, *members.peers):
         row, key = members.own if node == view.ctx.node else members.row(node), (Event.HOLDER_FULL, node)
         if row is None or row.excluded or node in members.removed or members.is_ephemeral(node):
             continue
+        report = reports.get(node, NodeReport())
+        if report.root_alert:
+            found.add(Event.ROOT_CHANGED, node, report.root_alert)
         if not members.is_alive(node):
             found.undecided.add(key)
-        elif message := _shortage_of(view, row, reports.get(node, NodeReport()), key in sent):
+        elif message := _shortage_of(view, row, report, key in sent):
             found.add(Event.HOLDER_FULL, node, f"{message}; run `spore doctor` there", wait_ms=wait_ms)
 
 

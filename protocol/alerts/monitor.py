@@ -30,6 +30,7 @@ class Inputs:
     suspects: Sequence[Record] | None = None  # the versions that no live node held in the last scan, if there was one
     authority_expires_ms: int = 0
     held_bytes: int = 0
+    root_alert: str = ""  # this node's root is another one than before
 
 
 class Monitor:

@@ -1,7 +1,7 @@
 """The control records of alerts. No guest receives them, and none has a URL or a command.
 
     spore/alerts/EVENT/HASH   the last message about one subject: its text, whether it is open, and recent occurrences
-    spore/alerting/NODE       whether the node sends alerts, and how full its `max_bytes` is
+    spore/alerting/NODE       whether the node sends alerts, how full its `max_bytes` is, and if its root has changed
 
 A node whose certificate is about to expire adds `expires` to `spore/renewed/NODE`, which a guest may write too.
 """
@@ -49,6 +49,7 @@ class NodeReport:
     role: Role = Role.OFF
     since_ms: int = 0  # when it began to send
     is_quota_short: bool = False
+    root_alert: str = ""
 
 
 def current_below(ctx: Context, prefix: str) -> list[Record]:
@@ -99,7 +100,8 @@ def _report_of(record: Record | None) -> NodeReport:
     if record is None:
         return NodeReport()
     role = next((role for role in Role if role == text_in(record.meta, "role")), Role.OFF)
-    return NodeReport(role, number_in(record.meta, "since") or 0, number_in(record.meta, "quota") == 1)
+    since_ms = number_in(record.meta, "since") or 0
+    return NodeReport(role, since_ms, number_in(record.meta, "quota") == 1, text_in(record.meta, "root"))
 
 
 def own_report(ctx: Context) -> NodeReport:
@@ -112,7 +114,7 @@ def all_reports(ctx: Context) -> dict[NodeId, NodeReport]:
 
 def reported(ctx: Context, report: NodeReport) -> Declare:
     meta = (("role", str(report.role)), ("since", report.since_ms), ("quota", int(report.is_quota_short)))
-    return Declare(0, f"{REPORTS}/{ctx.node}", meta)
+    return Declare(0, f"{REPORTS}/{ctx.node}", (*meta, ("root", report.root_alert)))
 
 
 def _may_send(members: Membership, node: NodeId) -> bool:

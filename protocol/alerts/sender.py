@@ -12,7 +12,7 @@ from protocol.alerts import cluster, records
 from protocol.alerts.monitor import Inputs, Monitor
 from protocol.alerts.outbox import Outbox
 from protocol.alerts.records import NodeReport, Role, Sent
-from protocol.alerts.values import Key, Notice
+from protocol.alerts.values import Key, Notice, printable
 from protocol.streams.procedures import Procedure, Timer, catch_up
 from protocol.streams.view import StreamView
 
@@ -56,10 +56,11 @@ class Sender:
         before = records.own_report(ctx)
         is_holder = ctx.scope is None and not ctx.excluded and not self._view.members.is_ephemeral(ctx.node)
         is_short = cluster.is_quota_short(self._inputs.held_bytes, ctx.routing.max_bytes, before.is_quota_short)
-        report = NodeReport(is_quota_short=is_holder and is_short)
+        root_alert = printable(self._inputs.root_alert) if is_holder else ""
+        report = NodeReport(is_quota_short=is_holder and is_short, root_alert=root_alert)
         if self.is_active():
             role = Role.READY if self.failure is None else Role.FAILING
-            report = NodeReport(role, before.since_ms or self._timer.now_ms(), report.is_quota_short)
+            report = NodeReport(role, before.since_ms or self._timer.now_ms(), report.is_quota_short, root_alert)
         if report != before:
             yield records.reported(ctx, report)
 

@@ -11,7 +11,10 @@ from collections.abc import Callable, Iterable
 
 from protocol.context import Context
 from protocol.gossip.members import Membership
-from protocol.values import Batch, Holding, Rows
+from protocol.names import called
+from protocol.streams.output import is_output
+from protocol.streams.view import StreamView
+from protocol.values import Batch, Digest, Holding, Rows
 
 
 def in_former_stores(ctx: Context, held: Iterable[Holding]) -> list[Holding]:
@@ -35,3 +38,17 @@ def _is_doubtful(ctx: Context, members: Membership, holding: Holding) -> bool:
         return False
     others = (h for h in ctx.catalog.holdings(holding.digest) if h.store != holding.store)
     return any(members.counts(h.node, h.store) for h in others)
+
+
+def names_without_copy(view: StreamView, absent: Iterable[Digest]) -> list[str]:
+    """Return the artifacts that need content which this root lacks, and which no other store or backup has."""
+    ctx = view.ctx
+    names = set()
+    for digest in absent:
+        if view.stores_of(digest) - {ctx.store}:
+            continue
+        for record in ctx.catalog.sharers(digest):
+            is_obsolete = ctx.current(record.name) != record or view.trash.hides(record) or is_output(record.name)
+            if not (is_obsolete or view.retirements.covers(record) or view.backlog.is_backed_up(record)):
+                names.add(called(record.name))
+    return sorted(names)

@@ -29,12 +29,15 @@ UPLOAD_MS_MAX = 3_600_000  # no change should wait longer, however rarely the ru
 STALL_MS_MIN, STALL_INTERVALS = 600_000, 3  # an evaluation may delay a save
 RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for this long
 LOST_COPIES = Reason(Code.UNDER_REPLICATED, "a node that stores it is down; see `spore risk --cluster`")
+LOST_PARTS = Reason(
+    Code.LOST, "some of its files are damaged, or on a disk that is gone; `spore restore` returns the intact ones"
+)
 
 
 class Protection(StrEnum):
     PROTECTED = "protected"  # the newest save has its copies, and so has all else but the last seconds of logs
     PENDING = "pending"  # a change waits for its copies, which is normal after a save
-    AT_RISK = "at_risk"  # saves are not becoming durable
+    AT_RISK = "at_risk"  # saves are not becoming durable, or the newest has lost a part
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +206,8 @@ def _judge(
     view: StreamView, lease: Lease, state: str, progress: Progress, report: Report | None, lacks_save: bool
 ) -> _Verdict:
     now_ms = view.ctx.now_ms
+    if any(map(view.has_lost_part, progress.waiting)):
+        return _Verdict(Protection.AT_RISK, progress.behind_ms, LOST_PARTS)
     stated = report if report is not None and report.behind_ms and report.why else None
     behind_ms = stated.behind_ms if stated is not None else progress.behind_ms
     if not behind_ms and lacks_save and report is not None and report.points:

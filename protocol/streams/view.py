@@ -247,6 +247,17 @@ class StreamView:
         was_retracted = any(not held.present and held.seq > record.hlc for held in statements)
         return was_retracted or self.backlog.has_bytes(record.digest) or self.copies_made(record) > 0
 
+    def has_lost_part(self, index: Record) -> bool:
+        """Whether a part of a snapshot had remote copies, and each was damaged or is on a disk that is gone."""
+        return any(map(self._is_lost, self.whole(index) or ()))
+
+    def _is_lost(self, record: Record) -> bool:
+        backlog = self.backlog
+        if backlog.has_bytes(record.digest) or backlog.is_backed_up(record) or not self.copies_made(record):
+            return False
+        are_replaced = (self.members.is_replaced(held.node, held.store) for held in backlog.copies_of(record.digest))
+        return all(are_replaced) or not backlog.may_return(record.digest)
+
     def best_replicated(self, indexes: Sequence[Record]) -> list[int]:
         """Return the positions of the snapshots, given newest first, that have or had more copies than all later ones.
 

@@ -81,7 +81,8 @@ class Machine:
         self.manifest_damaged = False
         self.destroyed = False
         self._oracle = cluster.oracle
-        self._clock_seconds = cluster.clocks.get(slot, 0)
+        self.clock_seconds = cluster.clocks.get(slot, 0)
+        self._short_hours = {"WRONG_CLOCK_SHORT_HOURS": "1"} if cluster.has_short_hours else {}
         self._namespace = cluster.network.inside(slot)
         self._agent: subprocess.Popen[bytes] | None = None
         self._log_offset = 0
@@ -92,7 +93,7 @@ class Machine:
 
     def environment(self) -> dict[str, str]:
         """Return the environment of the agent and of `spore run`. Other commands have the right time."""
-        return _environment() | _wrong_clock(self._clock_seconds)
+        return _environment() | _wrong_clock(self.clock_seconds) | self._short_hours
 
     def spore(self, *arguments: object, networked: bool = False, give_up_seconds: float | None = None) -> Result:
         """Run a command on this machine. A command that hangs is a violation, unless `give_up_seconds` is set.
@@ -196,14 +197,15 @@ class Cluster:
         self.directory, self.network, self.oracle = directory, network, oracle
         self.machines: dict[str, Machine] = {}  # by slot
         self.clocks: Mapping[str, int] = {}  # by slot, the seconds by which a new machine's clock is ahead
+        self.has_short_hours = False  # an agent with a wrong clock does its hourly clean-up of streams at once
         self.disk_mib = DISK_MIB  # of a new machine
         self.all_machines: list[Machine] = []  # including the destroyed ones
         self.projects: dict[str, TreeHistory] = {}  # the watched directories, by name
         self._settings, self._ephemeral = settings, ephemeral
 
-    def start(self) -> None:
+    def start(self, slots: Sequence[str] = SLOTS) -> None:
         """Set up the cluster as an operator does: `init` on the issuer, then `token` and `join` for the others."""
-        issuer, *others = (self._provision(slot, slot) for slot in SLOTS)
+        issuer, *others = (self._provision(slot, slot) for slot in slots)
         self._write_hosts_file(issuer)
         retry(lambda: issuer.spore("init", "--node", issuer.node, networked=True), "`init` fails")
         issuer.ensure_running()
@@ -215,9 +217,9 @@ class Cluster:
         for machine in self.machines.values():
             machine.ensure_running()
 
-    def add_guest(self, scope: str) -> None:
+    def add_guest(self, scope: str, node: str = GUEST_SLOT) -> None:
         """Join a guest that may write these names. No machine can be replaced afterwards."""
-        guest = self._provision(GUEST_SLOT, GUEST_SLOT)
+        guest = self._provision(GUEST_SLOT, node)
         self._join(guest, "--guest", "--write", scope)
         guest.ensure_running()
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from random import Random
+
 import pytest
 
-from tests.blackbox import mistakes, training
+from tests.blackbox import mistakes, sole_holder, training
 from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
@@ -42,3 +45,16 @@ def test_the_best_checkpoint_survives_each_mistake_of_a_trainer() -> None:
 def test_the_best_checkpoint_survives_random_mistakes(seed: int) -> None:
     outcome = training.run(training.random_plan(seed, SOAK_MISTAKES))
     assert not outcome.violations, str(outcome)
+
+
+@pytest.mark.timeout(900)
+def test_a_sole_holder_deletes_nothing_after_its_disks_were_away_or_damaged(tmp_path: Path) -> None:
+    sole_holder.run(tmp_path, sole_holder.SHORT_PLAN)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_sole_holder_deletes_nothing_after_all_faults_of_its_disks_and_clock(tmp_path: Path, seed: int) -> None:
+    faults = Random(seed).sample(sole_holder.LATER_FAULTS, len(sole_holder.LATER_FAULTS))
+    sole_holder.run(tmp_path, [sole_holder.swap_root, *faults])

@@ -21,7 +21,7 @@ from node.config import few_issuers
 from node.host.release import release_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.pki.rotation import renewed_name
-from protocol.errors import Reason, code_in
+from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.maintenance.recommendations import members_summary
@@ -173,6 +173,8 @@ class StatusHandler:
             "shared": store.shared,
             "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
             "contradictions": list(root_peers.contradictions().values()),
+            "changed": self.agent.absent_content.alert,
+            "lacks_data": self.agent.absent_content.alert.code is Code.LOST,
         }
 
     def _issuers(self) -> str:

@@ -32,17 +32,32 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             print_json(facts) if as_json else print_unprotected(facts)
             return
         rows = client.ask("risk", cluster=cluster)
+        lost_runs = [] if cluster else _lost_runs(client)
         if as_json:
-            print_json_rows(rows)
+            print_json_rows([*rows, *lost_runs])
         elif cluster:
             _print_cluster_risk([row for row in rows if not row.get("orphaned")])
             _print_orphans([row for row in rows if row.get("orphaned")])
         else:
-            _print_risk(rows, client.ask("status").get("survival", {}))
+            for row in lost_runs:
+                print(plain(f"{row['name']} is at risk: {row['why']}"))
+            if rows or not lost_runs:
+                _print_risk(rows, client.ask("status").get("survival", {}))
             if any(row_code(row, Code.UNSPECIFIED) is Code.NOT_ENOUGH_NODES for row in rows):
                 _print_down(client.ask("peers"))
             with suppress(AgentResponseError):  # an older agent lacks this request
                 print_unprotected(client.ask("unprotected"))
+
+
+def _lost_runs(client: Client) -> list[dict[str, Any]]:
+    """Return a row for each run that has lost a part, whichever node wrote it."""
+    rows = []
+    with suppress(AgentResponseError):  # an older agent lacks this request
+        for run in client.ask("runs"):
+            if run.get("why_code") == Code.LOST:
+                row = {"name": f"watch/{run['name']}", "digest": "", "size": run["bytes"], "copies": 0, "needed": 1}
+                rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": True})
+    return rows
 
 
 def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:

@@ -112,6 +112,8 @@ def _print_disk(disk: dict[str, Any]) -> None:
 
 
 def _print_root(store: dict[str, Any]) -> None:
+    if changed := store.get("changed"):
+        print(f"root     {plain(changed)}")
     if peers := store.get("mates"):
         print(f"root     shared with {plain(', '.join(peers))}: one store, which holds each artifact once")
     for message in store.get("contradictions", ()):

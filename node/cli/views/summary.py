@@ -94,6 +94,8 @@ def _faults(facts: Fields) -> Iterator[str]:
         yield "some settings of the hosts file are not in effect; see `spore status`"
     if facts.get("not_running"):
         yield f"stopped unexpectedly: {', '.join(facts['not_running'])}; restart the agent"
+    if changed := facts.get("store", {}).get("changed"):
+        yield changed
     if facts.get("store", {}).get("contradictions"):
         yield "the hosts file does not match how this node's storage is shared; see `spore status`"
     if blind := facts.get("notices", {}).get("blind"):

@@ -53,6 +53,8 @@ class StoreStatus(TypedDict):
     shared: bool
     mates: list[str]  # the nodes that share this root
     contradictions: list[str]  # differences from the hosts file
+    changed: NotRequired[str]  # a message while the root is another one than before, or ""
+    lacks_data: NotRequired[bool]  # the earlier root had the only copy of some data
 
 
 class WalStatus(TypedDict):

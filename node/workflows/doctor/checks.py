@@ -141,6 +141,8 @@ def _disks(found: Examination) -> Iterator[Finding]:
     disk, holds = status["disk"], not status.get("excluded")
     usage = f"the disk is {disk['used_percent']:g}% full, and the cap for replicas is {disk['cap_percent']:g}%"
     more = "free space (`spore du` shows what uses it), or raise max_disk_usage_percent and lower min_free_disk_percent"
+    if changed := status.get("store", {}).get("changed"):
+        yield Finding("problem" if status["store"]["lacks_data"] else "warning", changed, "see `spore risk --cluster`")
     if disk.get("trouble") or not status.get("healthy", True):
         yield Finding("problem", f"the disk fails: {disk.get('trouble') or 'a write failed'}", "see `spore logs`")
     elif status.get("draining"):

@@ -10,3 +10,8 @@ _SECONDS = int(os.environ["WRONG_CLOCK_SECONDS"])
 _time, _time_ns = time.time, time.time_ns
 time.time = lambda: _time() + _SECONDS
 time.time_ns = lambda: _time_ns() + _SECONDS * 10**9
+
+if "WRONG_CLOCK_SHORT_HOURS" in os.environ:
+    from node.streams import registry
+
+    registry.COLLECT_SECONDS = 0.2
