@@ -168,6 +168,7 @@ class Agent(AgentContext):
         self.spawn(
             self.persist(erasure.erase_buckets, self, self.external.buckets), permanent="periodic: erase_buckets"
         )
+        self.spawn(self.persist(self.runs.keep_vote), permanent="periodic: keep_vote")
         self.spawn(self.persist(self.streams.collect_abandoned), permanent="periodic: collect_abandoned")
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)

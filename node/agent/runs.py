@@ -24,7 +24,7 @@ from protocol.events import Declare
 from protocol.streams import leases, order, tenure
 from protocol.streams.leases import LEASES, Result
 from protocol.streams.procedures import Procedure, T, catch_up_with_listings
-from protocol.streams.quorum import Quorum
+from protocol.streams.quorum import Quorum, register_vote
 from protocol.streams.run_reports import ATTEMPT
 from protocol.streams.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
 from protocol.values import Hlc, NodeId, Record, text_in
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from protocol.streams.view import StreamView
 
 SILENT_SECONDS = 10.0  # a writer renews its lease twice a second; one that is silent this long was killed or suspended
+VOTE_SECONDS = 5.0  # between the steps of `register_vote`
 SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 
 
@@ -159,6 +160,12 @@ class RunLeases:
             self._ending.discard(run)
             if ours or lease is None or lease.origin != self._context.node:
                 self._forget(run)
+
+    async def keep_vote(self) -> None:
+        while True:
+            await asyncio.sleep(VOTE_SECONDS)
+            if (step := register_vote(self._view)) is not None:
+                self._context.post(step)
 
     async def end_abandoned(self) -> None:
         """End the leases that nobody renews after this agent has started. Other nodes would show those runs as live."""

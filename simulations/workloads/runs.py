@@ -9,6 +9,7 @@ from random import Random
 
 from protocol.events import CatchUp
 from protocol.streams import deleting, order, pruning, upkeep
+from protocol.streams.quorum import register_vote
 from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import NodeId
 from simulations.checks.runs import RunRules
@@ -63,6 +64,13 @@ class Runs:
         for node in self.nodes:
             self.env.schedule.after(0, node.skip_time, self.random.randint(0, self.options.clock_error_ms))
         self.env.schedule.after(POLL_MS, self._poll)
+        self._register_votes()
+
+    def _register_votes(self) -> None:
+        self.env.schedule.after(LEFTOVER_POLL_MS, self._register_votes)
+        for node in self.nodes:
+            if node.is_ready() and (step := register_vote(node.core.streams)) is not None:
+                node.handle(step)
 
     def _poll(self) -> None:
         is_busy = self.env.schedule.now_ms < self.options.busy_ms and len(self.attempts) < self.options.attempts

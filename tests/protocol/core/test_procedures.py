@@ -18,6 +18,7 @@ from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams import confirmation, holding, leases, tenure
 from protocol.streams.confirmation import HoldOutcome
 from protocol.streams.procedures import await_listings, catch_up, catch_up_with_listings
+from protocol.streams.quorum import Quorum, register_vote
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
 from tests.protocol.core.test_guests import guest_bench
@@ -256,3 +257,34 @@ def test_a_forced_attempt_waits_for_no_listing():
     why, seconds = SlowScope([8_000] * 6).conclude(forced=True)
     assert not why
     assert seconds < 1
+
+
+def three_nodes(replaced):
+    """Return alpha, which has caught up with gamma while delta is down."""
+    run = Run()
+    for node in replaced:
+        run.bench.told("gamma", record(f"spore/folders/{node}/voter", 0, node, meta=(("store", "earlier"),)))
+    run.bench.loses("delta")
+    run.bench.done(e.CatchUp())
+    run.bench.compares("gamma")
+    return run
+
+
+@pytest.mark.parametrize("replaced", [(), ("alpha",), ("gamma",), ("alpha", "gamma")])
+def test_a_replaced_node_gives_no_majority_while_the_node_that_may_know_the_run_is_down(replaced):
+    run = three_nodes(replaced)
+    quorum = Quorum.of(run.view)
+    assert quorum.has_caught_up({"gamma"}) == quorum.may_start_term({"gamma"}) == (not replaced)
+    run.bench.connect("delta")
+    assert Quorum.of(run.view).may_start_term({"gamma", "delta"})
+
+
+def test_a_replaced_node_votes_again_once_it_has_caught_up_with_half_of_the_nodes():
+    run = three_nodes(["alpha"])
+    assert isinstance(register_vote(run.view), e.CatchUp)
+    run.bench.connect("delta").done(e.CatchUp())
+    run.bench.compares("gamma", "delta")
+    run.post(register_vote(run.view))
+    run.bench.loses("delta")
+    assert Quorum.of(run.view).has_caught_up({"gamma"})
+    assert register_vote(run.view) is None
