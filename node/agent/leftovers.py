@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from node.reader.catalog import read_journal
@@ -17,6 +18,7 @@ from protocol.names import PRIVATE_FOLDERS, is_folder_path, is_held, private_fac
 from protocol.values import Digest, Place
 from storage.archive.tree import read_tree
 from storage.blobstore.safe_paths import place_of, signature_of
+from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -34,7 +36,7 @@ class Leftovers:
 
     def note_arrival(self, path: str) -> None:
         """Note a private file whose location is not committed yet. A note that is lost only keeps the file."""
-        with suppress(OSError), self._arrivals.open("a") as file:
+        with suppress(OSError), open(self._arrivals, "a", opener=partial(os.open, mode=0o600)) as file:
             if file.tell() > ARRIVALS_BYTES_MAX:
                 file.truncate(0)
             file.write(f"{path}\n")
@@ -68,12 +70,11 @@ class Leftovers:
         store = self._context.store
         owners = (store.node,) if store.shared else (store.node, "")
         for folder in PRIVATE_FOLDERS:
-            with suppress(OSError), os.scandir(store.root / folder) as entries:
-                for entry in entries:
-                    facts = private_facts(entry.name)
-                    path = f"{folder}/{entry.name}" + "/" * entry.is_dir(follow_symlinks=False)
-                    if facts and facts[1] in owners and not self._context.blobstore.place_at(path):
-                        yield path, facts[0]
+            for name, entry in walk(store.root / folder, ignore_error, enters=lambda _: False):
+                facts = private_facts(name)
+                path = f"{folder}/{name}" + "/" * entry.is_dir(follow_symlinks=False)
+                if facts and facts[1] in owners and not self._context.blobstore.place_at(path):
+                    yield path, facts[0]
 
     def _handled(self, journals: Collection[str]) -> set[object]:
         paths: set[object] = set()

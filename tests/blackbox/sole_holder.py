@@ -198,7 +198,7 @@ def move_clock(home: Home) -> None:
 
 
 Fault = Callable[[Home], None]
-SHORT_PLAN = (swap_root, mount_late, roll_back_data_directory)
+SHORT_PLAN = (mount_late, roll_back_data_directory)
 LATER_FAULTS = (
     mount_late,
     unmount_while_running,

@@ -33,5 +33,5 @@ def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, cras
                 lines = journal.read_text().splitlines(keepends=True)
                 journal.write_text("".join(line for line in lines if leftover.name not in line))
         fleet.start("home")
-        logged(fleet, "home", "root_not_imported", "has 1 stored files")
         assert (leftover.exists(), unknown.exists()) == (False, True)
+        logged(fleet, "home", "root_not_imported", "has 1 stored files")

@@ -17,7 +17,7 @@ READER_MUTANTS: tuple[Mutant, ...] = (
         _TESTS,
     ),
     Mutant(
-        LOSING, "lets an older line of the catalog win", _CATALOG, "serial < self._serials.get(key, 0)", "False", _TESTS
+        LOSING, "lets an older line of the catalog win", _CATALOG, "serial < self.serials.get(key, 0)", "False", _TESTS
     ),
     Mutant(CORRUPTING, "trusts a file that the catalog names", _STORE, "= copy.is_intact()", "= True", _TESTS),
     Mutant(

@@ -45,7 +45,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "retires the last durable save for later ones without copies",
         _RETENTION,
-        "for save in (*durable, *_unfinished(view, whole, durable))}",
+        "for save in (*durable, *once_durable, *_unfinished(view, whole, durable))}",
         "for save in _unfinished(view, whole, durable)}",
         _TESTS,
     ),

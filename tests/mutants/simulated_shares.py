@@ -44,7 +44,7 @@ SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "keeps only the newest whole checkpoints, whether or not they have copies",
         _RETENTION,
-        "{save.key for save in (*durable, *_unfinished(view, whole, durable))}",
+        "{save.key for save in (*durable, *once_durable, *_unfinished(view, whole, durable))}",
         "{save.key for save in whole[:1]}",
         _SEEDS,
     ),
