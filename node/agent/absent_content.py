@@ -1,6 +1,6 @@
 """Warns while the root lacks content that an earlier root of this node had.
 
-The node goes on with the root that it finds. When the earlier one returns, the agent restarts and imports its journal.
+The node uses the root that it finds. When the earlier one returns, the agent restarts and imports its journal.
 """
 
 from __future__ import annotations
