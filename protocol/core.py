@@ -32,6 +32,7 @@ from protocol.guests.custody import Custody
 from protocol.guests.gateway import Gateway
 from protocol.guests.link import GuestLink
 from protocol.guests.walks import Walks
+from protocol.maintenance import held_copies
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.former_stores import in_former_stores, withdraw_former
 from protocol.maintenance.held_saves import HeldSaves
@@ -468,6 +469,7 @@ class NodeCore:
             self.acceptance.declare(correction)
         for hold in input_holds.on_record(self.streams, record):
             self.acceptance.declare(hold)
+        held_copies.copy_linked(self.streams, self.publications, record)
         if folder := folder_of(record.name):
             self.ctx.emit(DocumentChanged(folder))
         name = self.declarations.on_record(record)
@@ -646,6 +648,8 @@ class NodeCore:
             for digest in dict.fromkeys(holding.digest for holding in former):
                 self.publications.announce_if_intact(digest)  # the root may have kept its files under the new id
             self.root_peers.takeover.on_scanned(event.page)
+            for record, _ in event.page:
+                held_copies.copy_linked(self.streams, self.publications, record)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
         self.walks.on_scanned(event)

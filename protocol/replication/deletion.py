@@ -46,6 +46,7 @@ from protocol.names import (
 )
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
+from protocol.replication.retirements import is_held_version
 from protocol.replication.series import Series
 from protocol.shares.records import is_shared
 from protocol.values import (
@@ -346,6 +347,8 @@ class Deletions:
     def _is_backed_up(self, digest: Digest) -> bool:
         if self.ctx.coming(digest) or not all(place.private for place in self.ctx.places(digest)):
             return False
+        if any(is_held_version(self.ctx, pending.record) for pending in self.backlog.of(digest)):
+            return False  # a guest cannot read its input from the bucket
         return all(pending.removed and self.backlog.is_backed_up(pending.record) for pending in self.backlog.of(digest))
 
     def _drop_backed_up(self, digest: Digest) -> None:

@@ -76,6 +76,12 @@ class Publications:
         self.ctx.catalog.expect([record.name for record in records])
         self._record_first(op, records, may_wait=True)
 
+    def copy_privately(self, records: list[Record]) -> None:
+        """Copy the local content of committed versions to files in `.spore/versions/`."""
+        self._op += 1
+        self.ctx.naming(self._op, records)
+        self.ctx.emit(Publish(self._op, tuple(Publication(record, None) for record in records)))
+
     def _record_first(self, op: int, records: list[Record], may_wait: bool) -> None:
         """Commit the records that the manifest lacks, then move their files into place.
 
