@@ -36,6 +36,7 @@ from protocol.maintenance import held_copies
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.former_stores import in_former_stores, withdraw_former
 from protocol.maintenance.held_saves import HeldSaves
+from protocol.maintenance.own_parts import OwnParts
 from protocol.maintenance.shared_root import SharedRootPeers
 from protocol.maintenance.snapshot_apply import SnapshotApplier
 from protocol.maintenance.sweep import Sweep
@@ -121,13 +122,15 @@ class NodeCore:
         )
         self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._stop_accepting)
         self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
-        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions)
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.capabilities = Capabilities(ctx, self.members)
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
+        self.releases = Releases(
+            self.publications, OwnParts(self.streams, self.eviction).keeping, self.eviction.add_own
+        )
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
         self.sweep = Sweep(
             ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction, self.releases
@@ -240,6 +243,7 @@ class NodeCore:
         self.releases.publish_waiting_parts()
         self.publications.publish_settled()
         self.releases.release()
+        self.eviction.ask_for_own()
         self.deletions.flush()
         self.rumors.flush()
         self.drain.step()

@@ -9,7 +9,7 @@ from protocol.values import Record
 
 
 class StoredDirectory(NamedTuple):
-    """The check would not find these parts in this node's store, which has deleted its copy of the durable ones."""
+    """The check would not find these parts in this node's store, which may have no copy of the durable ones."""
 
     path: str  # "" for a share that was not read from a directory
     records: Sequence[Record]  # the parts, followed by the index

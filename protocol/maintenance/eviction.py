@@ -13,6 +13,9 @@ therefore never evicted: the remaining ones were just checked, and are promised 
 For a series the origin is asked too, and every node asked must promise not to make a new copy. An older release, a node
 that knows fewer newer checkpoints, or an origin where the version is still at risk does not, and then all copies stay.
 The origin evicts its own copy in this way only if the put asked for that (`ROTATED_MARK`).
+
+An origin's surplus copy (see transfers/release.py) skips step 1, whatever the config hashes are, because a trainer may
+need its space. A persistent origin evicts a part or a surplus copy only if a persistent holder has confirmed its own.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
+from itertools import islice
 
 from protocol.clock import stamp_ms
 from protocol.composites import artifact_name
@@ -28,6 +32,7 @@ from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
+from protocol.names import is_composite
 from protocol.placement.ranking import PlacementCandidate, candidate_of, durable, unranked
 from protocol.replication.deletion import Deletions
 from protocol.replication.pending import ReplicationBacklog
@@ -50,6 +55,7 @@ class Candidate:
     record: Record
     wanted: bool
     copies: int
+    is_own: bool = False  # the origin's surplus copy
 
     @property
     def order(self) -> tuple[bool, int, int, str]:
@@ -65,6 +71,7 @@ class Asking:
     asked: dict[NodeId, None]
     spared: bool  # it is superseded in its series and no node has objected, so one other copy is enough
     confirmed: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
+    is_own: bool = False
 
 
 class Eviction:
@@ -82,6 +89,7 @@ class Eviction:
         self.excess_bytes = 0  # how much must be freed; 0 if there is no emergency
         self._freed_bytes = 0  # since the last measurement of the disk
         self._candidates: dict[Digest, Candidate] = {}
+        self._own: dict[Digest, Candidate] = {}  # their holders are asked at the end of this event
         self._asking: dict[Digest, Asking] = {}
         self._promised = deletions.promised  # until when we keep each copy that we confirmed
         self._retry: dict[Digest, int] = {}
@@ -127,7 +135,8 @@ class Eviction:
             return
         sharers = self.ctx.catalog.sharers(record.digest)  # the same data may be wanted here under another name
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
-        stays = wanted or not self._is_time() or any(policy.is_target(sharer) for sharer in sharers)
+        is_placed_here = any(sharer.origin == self.ctx.node or policy.is_target(sharer) for sharer in sharers)
+        stays = wanted or not self._is_time() or is_placed_here
         if (stays or self._is_recent(ours)) and not (self.excess_bytes or outgrown):
             return
         stores = dict.fromkeys(holding.store for holding in held if self.members.is_alive(holding.node))
@@ -136,6 +145,16 @@ class Eviction:
         others = len(stores) - (self.ctx.store in stores)
         if others >= (1 if outgrown else self.ctx.min_copies(record)):
             self._candidates[record.digest] = Candidate(record, wanted, len(stores))
+
+    def add_own(self, record: Record) -> None:
+        """Evict the origin's surplus copy of a durable version. The caller repeats this until the copy is gone."""
+        is_due = self._retry.get(record.digest, 0) <= self.ctx.now_ms
+        if is_due and self._is_idle(record.digest) and self._outlast_us(self.backlog.receipts(record).values()):
+            self._own[record.digest] = Candidate(record, wanted=False, copies=0, is_own=True)
+
+    def _outlast_us(self, holders: Iterable[PlacementCandidate]) -> bool:
+        """Whether a holder is persistent, or this node is not. All ephemeral holders may be preempted at once."""
+        return self.members.is_ephemeral(self.ctx.node) or not all(self.members.is_ephemeral(c.node) for c in holders)
 
     def _is_outgrown(self, digest: Digest) -> bool:
         """Whether every version with this digest is superseded in its series."""
@@ -155,10 +174,14 @@ class Eviction:
 
     def _may_evict(self, digest: Digest) -> bool:
         """Whether our copy is a replica held for others that nothing on this node needs."""
+        return self._is_idle(digest) and not any(map(self._ours, self.ctx.catalog.sharers(digest)))
+
+    def _is_idle(self, digest: Digest) -> bool:
+        """Whether our copy has a record, and no eviction, promise, replication or publication is using it."""
         if digest in self._asking or not self.deletions.may_evict(digest):
             return False
         sharers = self.ctx.catalog.sharers(digest)
-        if not sharers or any(self._ours(record) for record in sharers):
+        if not sharers or any(map(self.ctx.is_naming, sharers)):
             return False
         return not self.inbound.publications.is_moving(digest)
 
@@ -166,10 +189,15 @@ class Eviction:
         kind, declarations = self.ctx.kind(record.name), self.inbound.policy.declarations
         kept = declarations.is_pinned(self.ctx.node, artifact_name(record.name))
         kept = kept or (kind is not None and declarations.is_broadcast(record, kind, self.ctx.host.role))
-        own = record.origin == self.ctx.node and not (ROTATED_MARK in record.meta and self.series.is_outgrown(record))
-        return own or kept or self.ctx.is_naming(record)
+        is_disposable = ROTATED_MARK in record.meta and (is_composite(record.name) or self.series.is_outgrown(record))
+        return kept or (record.origin == self.ctx.node and not is_disposable)
 
     # --- asking ---
+
+    def ask_for_own(self) -> None:
+        while self._own:
+            batch = list(islice(self._own, BATCH_MAX))
+            self._ask([self._own.pop(digest) for digest in batch])
 
     def tick(self) -> None:
         now = self.ctx.now_ms
@@ -212,7 +240,8 @@ class Eviction:
                 continue
             for node in asked:
                 questions.setdefault(node, []).append(digest)
-            self._asking[digest] = Asking(candidate.record, self.ctx.now_ms + ASK_MS, asked, spared)
+            until_ms = self.ctx.now_ms + ASK_MS
+            self._asking[digest] = Asking(candidate.record, until_ms, asked, spared, is_own=candidate.is_own)
         for node in sorted(questions):
             self.ctx.send(node, Confirm(tuple(questions[node])))
 
@@ -261,6 +290,9 @@ class Eviction:
             receipts = {c.store: c for c in others if not self.members.was_audited(c.node)}
             if not durable(receipts, unranked(candidates, copies), candidates):
                 return False
+            is_own = record.origin == self.ctx.node and (asking.is_own or is_composite(record.name))
+            if is_own and not self._outlast_us(receipts.values()):
+                return False
         return True
 
     def _still_confirmed(self, asking: Asking) -> list[PlacementCandidate]:
@@ -270,14 +302,18 @@ class Eviction:
         return [c for c in asking.confirmed.values() if c.store in stores and self.members.is_alive(c.node)]
 
     def _postpone(self, digest: Digest) -> None:
-        self._asking.pop(digest, None)
-        self._retry[digest] = self.ctx.now_ms + RETRY_MS
+        asking = self._asking.pop(digest)
+        self._retry[digest] = self.ctx.now_ms + (ASK_MS if asking.is_own else RETRY_MS)
 
     # --- evicting ---
 
     def _drop(self, asking: Asking) -> None:
         record = asking.record
         del self._asking[record.digest]
+        if asking.is_own:  # routine, so it is not logged
+            if self._is_idle(record.digest):
+                self.deletions.evict(record.digest, asking.confirmed, lambda: None)
+            return
         if not (self.members.policies_agree() and self._may_evict(record.digest)):
             return
 

@@ -28,6 +28,7 @@ from protocol.maintenance.headroom import (
 from protocol.names import called, is_composite, is_folder_path, is_held, kind_in
 from protocol.replication.deletion import UNLINK_MS, Deletions
 from protocol.replication.rotation import Rotation
+from protocol.replication.save_parts import is_save_part
 from protocol.replication.series import series_in
 from protocol.shares.records import is_shared
 from protocol.streams.summary import Summary
@@ -99,8 +100,10 @@ class HeldSaves:
         return [each for each in self.given_up if f"{each.stream}/".startswith(f"{stream}/")]
 
     def files(self) -> list[Place]:
-        """Return the large files that this node keeps until their content is replicated."""
-        return [place for digest in self._large_digests() for place in self.ctx.places(digest) if place.private]
+        """Return the large files that this node keeps until their content is replicated, or their eviction succeeds."""
+        durable = [record.digest for record in self._deletions.postponed if is_save_part(record)]
+        digests = dict.fromkeys([*self._large_digests(), *durable])
+        return [place for digest in digests for place in self.ctx.places(digest) if place.private]
 
     def _large_digests(self) -> list[Digest]:
         large = (p.record for p in self.backlog.open.values() if p.own and p.record.size > CHUNK_BYTES)
@@ -158,6 +161,7 @@ class HeldSaves:
         if not all(each.private for each in self.ctx.places(digest)):
             return []
         pending = [each.record for each in self.backlog.of(digest) if each.own]
+        pending += [record for record in self.ctx.catalog.sharers(digest) if record in self._deletions.postponed]
         if not is_held(place.path):  # a copy may also be a replica, or the only file of a durable version
             others = [record for record in self.ctx.catalog.sharers(digest) if record not in pending]
             if any(record.origin != self.ctx.node or not is_composite(record.name) for record in others):
@@ -216,7 +220,9 @@ class HeldSaves:
         saves = []
         for group in groups:
             records = [record for record, _ in group.files]
-            have_copies = [bool(self.backlog.receipts(record)) for record in records]
+            have_copies = [
+                bool(self.backlog.receipts(record)) or self.backlog.is_backed_up(record) for record in records
+            ]
             saves.append(
                 HeldSave(
                     name=group.name,

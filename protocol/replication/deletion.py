@@ -289,7 +289,7 @@ class Deletions:
         if self.ctx.coming(digest) or self.ctx.logging(digest):
             return False
         ours = [h.node for h in self.ctx.catalog.holdings(digest) if h.store == self.ctx.store]
-        return ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))
+        return ours in ([], [self.ctx.node]) and all(map(is_ours, self.ctx.places(digest)))
 
     def evict(self, digest: Digest, confirmed: Collection[StoreId], then: Continuation) -> bool:
         """Delete this node's replica, given the stores that have just confirmed theirs. Returns False if it is kept."""

@@ -33,6 +33,7 @@ from protocol.shares.records import is_shared
 from protocol.values import (
     JOB_NODES,
     LANE,
+    ROTATED_MARK,
     Digest,
     Holding,
     NodeId,
@@ -348,10 +349,11 @@ class ReplicationBacklog:
         return self.is_alone and self.backups.has(record)
 
     def settle_backed_up(self) -> None:
-        """End the replication of new parts that the bucket of a node without peers has."""
-        parts = [p for p in self.open.values() if p.knowing is not None and is_composite(p.record.name)]
+        """End the replication of new or disposable parts that the bucket of a node without peers has."""
+        parts = [pending for pending in self.open.values() if is_composite(pending.record.name)]
         for pending in parts:
-            if self.is_backed_up(pending.record) and self.drop(pending.record.key):
+            may_end = pending.knowing is not None or ROTATED_MARK in pending.record.meta
+            if may_end and self.is_backed_up(pending.record) and self.drop(pending.record.key):
                 self.settled(pending)
 
     def answer_backed_up(self) -> None:

@@ -17,10 +17,11 @@ from typing import NamedTuple
 from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
+from protocol.names import is_composite
 from protocol.placement.ranking import weight
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import Policy
-from protocol.values import Holding, Record, RecordKey
+from protocol.values import ROTATED_MARK, Holding, Record, RecordKey
 
 QUEUE_MAX = 100_000  # queued artifacts; the next sweep finds the rest
 OPEN_MAX = 256  # concurrent repairs: enough to keep every peer busy, few enough not to delay new data
@@ -64,7 +65,8 @@ class Repair:
         if not self.can_send(record):
             return False
         if record.origin == self.ctx.node:
-            return True
+            is_disposable = is_composite(record.name) and ROTATED_MARK in record.meta
+            return not (is_disposable and self.backlog.is_backed_up(record))  # a repair would hold its space for good
         if self.members.gone_ms(record.origin) < REPAIR_GRACE_MS and not self._abandoned(record):
             return False
         holders = [h.node for h in self._working_copies(record) if self.members.is_alive(h.node)]

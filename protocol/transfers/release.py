@@ -1,161 +1,98 @@
 """Cleans up once a local artifact is durable: writes it to its final path, frees its WAL entry and spooled copy.
 
+| the spooled copy is | then |
+|---|---|
+| a duplicate of a file in the root | it is deleted |
+| all that is left of a file that its user deleted | it is deleted |
+| a disposable part on an ephemeral origin | it is deleted |
+| a disposable part on a persistent origin | it stays, or is evicted; `maintenance.own_parts` decides |
+| on an excluded origin | it is evicted |
+
+A deletion waits while the holders may be destroyed after `spore safe`. An eviction asks the holders first.
+
 A durable entry leaves the WAL even if its local file cannot be written, because its remote copies meet `min_copies`.
 Otherwise an unwritable root would fill the WAL and block new artifacts.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from enum import Enum
+
+from protocol.chunks import CHUNK_BYTES
 from protocol.composites import INHERITED_MARK
-from protocol.context import Context
 from protocol.effects import Release
 from protocol.names import is_composite, is_held, is_rescued
-from protocol.replication.deletion import Deletions
-from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.transfers.publication import PUBLISH_COUNT, Publications
 from protocol.values import ROTATED_MARK, Digest, Place, Record
 
-CHECK_MS = 1_000  # between checks of private copies that a pending replication protected
+CHECK_MS = 1_000  # between checks of the spooled copies that could not be deleted yet, at least
+CHECK_MS_PER_COPY = 10  # many such copies are checked less often, so that the check takes about 1% of the time
 LOGGED_MS_MAX = 2_000  # that a part stays only in the WAL; a peer usually has it much sooner
+
+
+class Keeping(Enum):
+    """The decisions about an origin's last file of durable content."""
+
+    REPLICA = 1  # it stays, and each sweep decides again
+    WHILE_IN_USE = 2  # it stays, but a trainer may soon need its space
+    SURPLUS = 3
 
 
 class Releases:
     """Frees the WAL entries and spooled copies of replicated artifacts, in an order that cannot lose data."""
 
     def __init__(
-        self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
+        self, publications: Publications, keeping: Callable[[Record, bool], Keeping], evict: Callable[[Record], None]
     ) -> None:
-        self.ctx = ctx
-        self.backlog = backlog
+        self.ctx = publications.ctx
+        self.backlog = publications.policy.backlog
         self.publications = publications
-        self.deletions = deletions
+        self.deletions = publications.deletions
+        self._keeping = keeping
+        self._evict = evict
         self._released: list[Record] = []
-        self._protected: dict[Digest, None] = {}  # private copies kept for another pending replication
+        self._protected: dict[Digest, None] = {}  # duplicates that are kept for another pending replication
         self._audited: dict[Digest, None] = {}  # pending content that a peer's audit has asked for
         self._check_due_ms = 0
         publications.when_own_published(self.on_published)
 
-    def on_settled(self, record: Record, removed: Place | None = None) -> None:
-        """Clean up after a version has become durable.
+    # --- events ---
 
-        Data from the CLI is published before its WAL entry is released. The private copy of a watched file is deleted.
-        An excluded node keeps only a copy that no other persistent node has. A file that its user has `removed` is not
-        recreated.
-        """
-        places = self.ctx.catalog.places(record.digest)
-        private = _spooled(places)
-        if is_composite(record.name):
-            self._settle_part(record, places)
-            return
-        if places and private == tuple(places) and self._is_removed(record, removed, private):
-            self._release(record)
-            self._delete_removed(record, removed, private)
-            return
-        if self._was_deleted_from_root(record, places):
-            self._release(record)
-            if len(private) < len(places):
-                self._forget_duplicate(record, removed, private)
-            elif private:
-                self._delete_removed(record, removed, private)
-            return
-        if self.ctx.excluded:
-            self._settle_excluded(record, places)
-            return
-        unnamed = not places or self.publications.lacks_name(record, places)
-        if unnamed and not (private and self._needed_privately(record)):
+    def on_settled(self, record: Record, removed: Place | None = None) -> None:
+        """Clean up after a version has become durable. `removed` is its file, if a user has deleted that."""
+        if self._needs_file(record, removed):
             self.publications.publish_later(record)
-            return
-        self._release(record)
-        if len(private) < len(places) and not self._needed_privately(record):
-            self._forget_duplicate(record, removed, private)
+        else:
+            self._release(record)
+            self._review(record, removed)
+
+    def on_published(self, record: Record) -> None:
+        """Free a local artifact's WAL entry and spooled copy after the attempt to write it to its final path."""
+        if self.ctx.accepted_here(record) and record.key not in self.backlog.open:
+            self._release(record)
+            self._delete_duplicates(record.digest)
+            self.on_swept(record)
+
+    def on_swept(self, record: Record) -> None:
+        """Decide again about a copy that this node has kept. It may have become surplus, also before a restart."""
+        if self.ctx.excluded:
+            may_be_surplus = not self.ctx.states(record.digest)  # an announced copy is a replica from before
+        else:
+            may_be_surplus = record.size > CHUNK_BYTES and self._is_disposable(record)
+        if may_be_surplus and self._asks_holders and self.ctx.places(record.digest):
+            self._review_again(record)
 
     def on_audit_question(self, digests: tuple[Digest, ...]) -> None:
         """Note the pending content whose private copy a peer's `spore safe` may count."""
         self._audited |= {digest: None for digest in digests if self.backlog.of(digest)}
 
-    def _forget_duplicate(self, record: Record, removed: Place | None, private: tuple[Place, ...]) -> None:
-        """Delete the private copy of a file in the root. Defer that if an audit may have counted only that copy.
-
-        The user may have deleted the file in the root without our knowledge, as while the agent was down.
-        """
-        if private and record.digest in self._audited and self._may_lose_holders(record):
-            self.deletions.postponed[record] = removed
-            self._protected.pop(record.digest, None)
-        else:
-            self._forget(private)
-
-    def _settle_excluded(self, record: Record, places: tuple[Place, ...]) -> None:
-        """Delete an excluded node's copy, unless it must be kept. Content from the WAL then gets a private file."""
-        if not places and self._lacks_persistent_holder(record.digest):
-            self.publications.publish_later(record)
-            return
-        self._release(record)
-        if not self._must_keep_excluded(places):
-            self._forget(_spooled(places))
-
-    def _settle_part(self, record: Record, places: tuple[Place, ...]) -> None:
-        """Keep a durable part of a stream as a private file, unless its writer can read it again from its source."""
-        if not places and INHERITED_MARK not in record.meta and not self._is_spare_part(record, places):
-            self.publications.publish_later(record)  # its only bytes are in the WAL
-            return
-        self._release(record)
-        private = _spooled(places)
-        if private and self._is_spare_part(record, places):
-            self._delete_removed(record, None, private)
-
-    def _is_spare_part(self, record: Record, places: tuple[Place, ...]) -> bool:
-        """Whether this node needs no copy of a durable part. Without `places`, the content is in the WAL."""
-        digest = record.digest
-        if self.ctx.excluded:
-            is_needed = self._must_keep_excluded(places) if places else self._lacks_persistent_holder(digest)
-            return not is_needed
-        if self._is_only_persistent_copy(record):
-            return False
-        if not places:
-            return ROTATED_MARK in record.meta
-        if any(place.published for place in places):
-            return False  # only eviction deletes a replica, after asking the holders
-        if self.ctx.coming(digest):
-            return False  # such as another host's record of an equal file
-        sharers = self.ctx.catalog.sharers(digest)
-        return all(r.origin == self.ctx.node and is_composite(r.name) and ROTATED_MARK in r.meta for r in sharers)
-
-    def _is_only_persistent_copy(self, record: Record) -> bool:
-        """Whether this node is persistent and no other holder is, so that all of those may be preempted at once."""
-        if not self._is_persistent() or self.backlog.is_backed_up(record):
-            return False
-        return all(self.backlog.members.is_ephemeral(holder.node) for holder in self.backlog.receipts(record).values())
-
-    def _is_persistent(self) -> bool:
-        return self.ctx.scope is None and not self.backlog.members.is_ephemeral(self.ctx.node)
-
-    def _must_keep_excluded(self, places: tuple[Place, ...]) -> bool:
-        """Whether an excluded node's spooled files of one digest are the only persistent copy that it can rely on."""
-        if not places or len(_spooled(places)) < len(places):
-            return False
-        return self._lacks_persistent_holder(places[0].digest)
-
-    def _lacks_persistent_holder(self, digest: Digest) -> bool:
-        """Whether this node is persistent, and neither a bucket nor a reliable persistent peer has the content."""
-        if not self._is_persistent():
-            return False
-        members = self.backlog.members
-        if all(map(self.backlog.is_backed_up, self.ctx.catalog.sharers(digest))):
-            return False
-        others = [held for held in self.backlog.copies_of(digest) if held.store != self.ctx.store]
-        holders = [held.node for held in others if members.maintains(held.node, held.store)]
-        alive = [node for node in holders if members.is_alive(node)]
-        return all(members.is_ephemeral(node) or members.was_audited(node) for node in alive)
-
-    def _release(self, record: Record) -> None:
-        self.ctx.adopted.pop(record.key, None)
-        self._released.append(record)
-        newest = self.ctx.current(record.name)
-        if newest is not None and newest.key != record.key and self.ctx.holds(newest.digest):
-            self.publications.name_held(newest)  # the user's file blocked its path until it was durable
+    def on_spare(self, digest: Digest) -> None:
+        """Schedule the deletion of a spooled copy of data that is already durable, which nothing else cleans up."""
+        self._protected[digest] = None
 
     def publish_waiting_parts(self) -> None:
         """Write the small parts that are still not durable into the root, which must be readable without the WAL."""
@@ -164,8 +101,7 @@ class Releases:
             if not waiting or self.ctx.now_ms < waiting[0].since_ms + LOGGED_MS_MAX:
                 break
             record = waiting.popleft().record
-            is_logged = record.key in self.backlog.open and INHERITED_MARK not in record.meta
-            if is_logged and self._is_persistent() and not self.ctx.places(record.digest):
+            if record.key in self.backlog.open and self._asks_holders and self._needs_file(record, None):
                 self.publications.publish_later(record)
 
     def release(self) -> None:
@@ -173,88 +109,164 @@ class Releases:
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
-        if (self._protected or self._audited or self.deletions.postponed) and self.ctx.now_ms >= self._check_due_ms:
-            self._check_due_ms = self.ctx.now_ms + CHECK_MS
-            self._audited = {digest: None for digest in self._audited if self.backlog.of(digest)}
-            self._forget_unprotected()
-            self._resume_postponed()
-
-    def on_spare(self, digest: Digest) -> None:
-        """Schedule the deletion of a spooled copy of data that is already durable, which nothing else cleans up."""
-        self._protected[digest] = None
-
-    def on_swept(self, record: Record) -> None:
-        """On an excluded node, delete the kept copy of an own version that another persistent node has by now.
-
-        A copy that the node announced before it was excluded may be a replica, which only eviction deletes.
-        """
-        if not (self.ctx.excluded and record.origin == self.ctx.node and self._is_persistent()):
+        postponed = self.deletions.postponed
+        if not (self._protected or self._audited or postponed) or self.ctx.now_ms < self._check_due_ms:
             return
-        places = tuple(self.ctx.places(record.digest))
-        if not _spooled(places) or self.ctx.states(record.digest) or self.backlog.has_pending(record.digest):
+        self._check_due_ms = self.ctx.now_ms + max(CHECK_MS, CHECK_MS_PER_COPY * len(postponed))
+        self._audited = {digest: None for digest in self._audited if self.backlog.of(digest)}
+        for digest in [digest for digest in self._protected if not self.backlog.of(digest)]:
+            self._delete_duplicates(digest)
+        for record in list(postponed):
+            self._review_again(record)
+
+    # --- the WAL entry ---
+
+    @property
+    def _asks_holders(self) -> bool:
+        """Whether this node gives up its last copy only by eviction. A guest cannot evict."""
+        return self.ctx.scope is None and (self.ctx.excluded or not self.backlog.members.is_ephemeral(self.ctx.node))
+
+    def _needs_file(self, record: Record, removed: Place | None) -> bool:
+        """Whether a version must be published before its WAL entry is released. A removed file is not recreated."""
+        places = self.ctx.catalog.places(record.digest)
+        if self._is_removed(record, removed):
+            return False
+        if is_composite(record.name) or self.ctx.excluded:
+            is_only_in_wal = not places and INHERITED_MARK not in record.meta
+            return is_only_in_wal and (self._asks_holders or not (self.ctx.excluded or ROTATED_MARK in record.meta))
+        if places and not self.publications.lacks_name(record, places):
+            return False
+        return not (_spooled(places) and self._needed_privately(record))
+
+    def _release(self, record: Record) -> None:
+        self.ctx.adopted.pop(record.key, None)
+        self._released.append(record)
+        newest = self.ctx.current(record.name)
+        if newest is not None and newest.key != record.key and self.ctx.holds(newest.digest):
+            self.publications.name_held(newest)  # the user's file blocked its path until it was durable
+
+    # --- the spooled copy ---
+
+    def _review_again(self, record: Record) -> None:
+        """Review the copy of a version that was settled earlier, unless it has lost other copies since."""
+        if not (self.ctx.knows_record(record) and self.ctx.places(record.digest)):
+            self.deletions.postponed.pop(record, None)
+        elif record.key not in self.backlog.open and (self._stays_durable(record) or self.backlog.is_backed_up(record)):
+            self._review(record, self.deletions.postponed.pop(record, None))
+
+    def _review(self, record: Record, removed: Place | None) -> None:
+        """Delete, evict or keep the spooled copies of a durable version."""
+        places = self.ctx.catalog.places(record.digest)
+        spooled = _spooled(places)
+        if not spooled:
             return
-        if self._stays_durable(record) and not self._must_keep_excluded(places):
-            self._forget(_spooled(places))
+        sharers = self.ctx.catalog.sharers(record.digest)
+        if spooled != places:
+            # An audit may have counted only the spooled copy, if the user deleted the file while the agent was down.
+            if record.digest in self._audited and self._may_lose_holders(record):
+                self.deletions.postponed[record] = removed
+                self._protected.pop(record.digest, None)
+            else:
+                self._delete_duplicates(record.digest)
+        elif self._is_removed(record, removed):
+            is_replica = not self.ctx.excluded and any(sharer.origin != self.ctx.node for sharer in sharers)
+            if not is_replica:
+                self._delete_last_copy(record, removed, spooled)
+        elif self.ctx.excluded:
+            self._give_up(record, spooled)
+        elif is_composite(record.name) and all(map(self._is_disposable, sharers)):
+            self._review_part(record, spooled)
+
+    def _review_part(self, part: Record, spooled: tuple[Place, ...]) -> None:
+        if self.ctx.coming(part.digest):
+            return  # such as another host's record of an equal file
+        links = tuple(place for place in spooled if is_held(place.path))
+        if any(place.published for place in spooled):  # a replica, which only a full disk evicts
+            self._delete(links)
+            return
+        keeping = self._keeping(part, bool(links)) if self._asks_holders else Keeping.SURPLUS
+        if keeping is Keeping.SURPLUS:
+            self._give_up(part, spooled)
+        elif keeping is Keeping.WHILE_IN_USE:
+            self.deletions.postponed[part] = None
+
+    def _give_up(self, record: Record, spooled: tuple[Place, ...]) -> None:
+        """Free the space of a surplus copy. On a node without peers, the verified backup is the confirmation."""
+        has_root_peer_copy = self.ctx.holds(record.digest) and not self.ctx.states(record.digest)
+        if self._asks_holders and not (has_root_peer_copy or self.backlog.is_backed_up(record)):
+            self.deletions.postponed[record] = None  # until an eviction succeeds
+            self._evict(record)
+        else:
+            self._delete_last_copy(record, None, spooled)
+
+    def _delete_last_copy(self, record: Record, removed: Place | None, spooled: tuple[Place, ...]) -> None:
+        if self._may_lose_holders(record):
+            self.deletions.postponed[record] = removed
+        else:
+            self._delete(spooled)
+
+    def _delete_duplicates(self, digest: Digest) -> None:
+        """Delete the spooled copies of a file in the root. Defer that while a put or a publication needs them."""
+        self._protected.pop(digest, None)
+        places = self.ctx.catalog.places(digest)
+        spooled = _spooled(places)
+        if spooled in ((), places):
+            return
+        sharers = self.ctx.catalog.sharers(digest)
+        if self._is_in_use(digest) or self.ctx.coming(digest) or any(map(self.ctx.is_naming, sharers)):
+            self._protected[digest] = None
+        elif self.ctx.excluded or not any(map(self._needed_privately, sharers)):
+            self._delete(spooled)
+
+    def _delete(self, spooled: tuple[Place, ...]) -> None:
+        """Remove some files of one digest from the manifest and unlink them, unless they are in use at either time."""
+
+        def unlink() -> None:
+            if not self.publications.is_moving(spooled[0].digest):
+                self.deletions.unlink_spare(spooled)
+
+        if spooled and not self._is_in_use(spooled[0].digest):
+            self.publications.forget(spooled, unlink)
+
+    # --- conditions ---
+
+    def _is_in_use(self, digest: Digest) -> bool:
+        """Whether some content is still being replicated, or its visible file is being moved."""
+        return bool(self.backlog.of(digest)) or self.publications.is_moving(digest)
+
+    def _is_disposable(self, record: Record) -> bool:
+        """Whether this is our own part, and its writer has the original elsewhere."""
+        return record.origin == self.ctx.node and ROTATED_MARK in record.meta and is_composite(record.name)
 
     def _needed_privately(self, record: Record) -> bool:
-        """Whether the spooled copy must be kept because it is the only file of a database snapshot."""
-        return is_snapshot(self.ctx.kind(record.name), record)
+        """Whether a version has no file but the spooled copy: it is a part, or the snapshot of a database."""
+        return is_composite(record.name) or is_snapshot(self.ctx.kind(record.name), record)
 
-    def _forget_unprotected(self) -> None:
-        """Delete the spooled copies that no pending replication needs any more."""
-        for digest in [digest for digest in self._protected if not self.backlog.of(digest)]:
-            sharers = self.ctx.catalog.sharers(digest)
-            if any(map(self.ctx.is_naming, sharers)):
-                continue  # a publication is reading it
-            del self._protected[digest]
-            places = self.ctx.catalog.places(digest)
-            private = _spooled(places)
-            if self.ctx.excluded:
-                is_spare = not self._must_keep_excluded(places)
-            else:
-                is_spare = len(private) < len(places) and not any(map(self._needed_privately, sharers))
-            if is_spare:
-                self._forget(private)
-
-    def _forget(self, private: tuple[Place, ...]) -> None:
-        """Delete private copies, or defer those that are still needed, also by a put that is being committed."""
-        places = tuple(place for place in private if not (self._protects(place) or self.ctx.coming(place.digest)))
-        self._protected |= dict.fromkeys(place.digest for place in private if place not in places)
-        if places:
-            self.publications.forget(places, lambda: self._remove_private(places))
-
-    def _is_removed(self, record: Record, removed: Place | None, private: tuple[Place, ...]) -> bool:
+    def _is_removed(self, record: Record, removed: Place | None) -> bool:
         """Whether the user deleted this version's file, as opposed to replacing it with a newer version."""
-        if all(is_held(place.path) for place in private):
+        if is_composite(record.name):
+            return False
+        places = self.ctx.catalog.places(record.digest)
+        if self._was_deleted_from_root(record, places):
+            return True
+        if not places or _spooled(places) != places:
+            return False
+        if all(is_held(place.path) for place in places):
             return True
         newest = self.ctx.current(record.name)
         named = removed is not None and not self.publications.lacks_name(record, (removed,))
         return named and newest is not None and newest.key == record.key and not self._needed_privately(record)
 
     def _was_deleted_from_root(self, record: Record, places: tuple[Place, ...]) -> bool:
-        """Return whether a user wrote this version in our root and its path is empty now.
+        """Whether a user wrote this version in our root and its path is empty now.
 
-        Unlike `_is_removed`, this also holds after a restart, for bytes in the WAL, and after a rename.
+        This also holds after a restart, for bytes in the WAL, and after a rename.
         """
         written_here = IN_ROOT_MARK in record.meta and record.origin == self.ctx.node
         if not written_here or record.key in self.ctx.adopted or names_removed(record):
             return False
         path = self.publications.policy.wished_path(record)
         return path is not None and all(place.path != path for place in places) and self.ctx.place(path) is None
-
-    def _is_replica(self, digest: Digest) -> bool:
-        """Whether another node's version has this digest, so that our spooled file may be a replica of that version."""
-        sharers = () if self.ctx.excluded else self.ctx.catalog.sharers(digest)
-        return any(record.origin != self.ctx.node for record in sharers)
-
-    def _delete_removed(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
-        """Delete our spooled copies of a file that its user deleted. Defer that if its holders may be destroyed."""
-        if self._is_replica(record.digest):
-            return
-        if self._may_lose_holders(record):
-            self.deletions.postponed[record] = removed
-        elif not any(map(self._protects, held)):
-            self.publications.forget(held, lambda: self._remove_private(held))
 
     def _may_lose_holders(self, record: Record) -> bool:
         """Whether a version is durable only with nodes that have just run `spore safe`, and may be destroyed."""
@@ -263,32 +275,6 @@ class Releases:
 
     def _stays_durable(self, record: Record) -> bool:
         return self.backlog.stays_durable(record, self.publications.policy.series.copies_needed(record))
-
-    def _resume_postponed(self) -> None:
-        """Run the deletions that were deferred because holders might be destroyed, once enough other copies exist."""
-        for record, removed in list(self.deletions.postponed.items()):
-            if not (self.ctx.knows_record(record) and self.ctx.places(record.digest)):
-                del self.deletions.postponed[record]
-            elif record.key not in self.backlog.open and self._stays_durable(record):
-                del self.deletions.postponed[record]
-                self.on_settled(record, removed)
-
-    def _remove_private(self, places: tuple[Place, ...]) -> None:
-        """Unlink private copies, except those that are needed again or are back in the manifest."""
-        self.deletions.unlink_spare(place for place in places if not self.publications.is_moving(place.digest))
-
-    def _protects(self, private: Place) -> bool:
-        """Whether a spooled copy must be kept: it is still being replicated, or the visible file is being moved."""
-        return bool(self.backlog.of(private.digest)) or self.publications.is_moving(private.digest)
-
-    def on_published(self, record: Record) -> None:
-        """Free a local artifact's WAL entry and spooled copy after the attempt to write it to its final path."""
-        if self.ctx.accepted_here(record) and record.key not in self.backlog.open:
-            self._release(record)
-            places = self.ctx.catalog.places(record.digest)
-            private = _spooled(places)
-            if len(private) < len(places) and not self._needed_privately(record):
-                self._forget(private)
 
 
 def _spooled(places: tuple[Place, ...]) -> tuple[Place, ...]:

@@ -100,6 +100,7 @@ class Oracle(retention.History):
         self.destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault removed it from a store
         self.trainers: dict[NodeId, TrainerDisk] = {}  # those that write their saves to a node's disk
         self.unpublished: set[tuple[StoreId, RecordKey]] = set()  # writing this version's file failed
+        self.evicted: set[tuple[NodeId, Digest]] = set()  # after the node had asked the holders
         self._received: set[RecordKey] = set()  # committed by a node other than the origin, at any time
         self._ever_committed: dict[NodeId, set[RecordKey]] = {}  # also before a restore or a replacement
         self._retracted_ms: dict[tuple[NodeId, StoreId, Digest], int] = {}  # when a node committed a retraction
@@ -540,7 +541,8 @@ class Oracle(retention.History):
     def _check_eviction(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
         """A replica may be evicted only if enough other disks have one, or had one when the node asked them."""
         for record in self.required(digest):
-            if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
+            has_asked = (node, digest) in self._confirm_ms
+            if record.origin == node and ROTATED_MARK not in record.meta and not has_asked:
                 continue
             if self.disks[node].catalog.record(record.key) is None:
                 continue  # it was put again elsewhere, which this node does not know yet
@@ -549,6 +551,8 @@ class Oracle(retention.History):
             unnoticed = self.unnoticed_losses(node, digest)
             if len({*left, *unnoticed}) < retention.copies_kept(self, record):
                 self.violation(f"{node} evicted its copy of {record.name} while only {len(left)} others have one")
+            if has_asked:
+                self.evicted.add((node, digest))
 
     def required(self, digest: Digest) -> list[Record]:
         """The accepted records with this content that retention must keep."""

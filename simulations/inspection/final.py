@@ -320,22 +320,22 @@ class Verdict:
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version.
 
-        It may if it is excluded from sync, if newer checkpoints rotated the version out, or if the content was
+        It may after a confirmed eviction, if newer checkpoints rotated the version out, or if the content was
         only in its WAL and writing the file failed.
         """
         oracle = self.oracle
         rotated = ROTATED_MARK in record.meta and (is_composite(record.name) or is_outgrown(oracle, record))
         has_failed = (oracle.stores[node].store, record.key) in oracle.unpublished
         unwritten = has_failed and not oracle.ever_held(node, record.digest)
-        may_drop = rotated or unwritten or self._needs_no_copy_as_excluded(node, record.digest)
+        may_drop = rotated or unwritten or self._has_evicted(node, record.digest)
         return may_drop and oracle.copies(record) >= oracle.needed(record)
 
-    def _needs_no_copy_as_excluded(self, node: NodeId, digest: Digest) -> bool:
-        """Whether a node is excluded, and either is ephemeral or has seen the content reach persistent storage."""
-        oracle, host = self.oracle, self.env.fleet.host(node)
-        if not host.excluded:
+    def _has_evicted(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a node has evicted its copy, and either is ephemeral or has left it to persistent storage."""
+        oracle = self.oracle
+        if (node, digest) not in oracle.evicted:
             return False
-        if host.ephemeral or oracle.in_bucket(digest) or digest in oracle.lost_backups:
+        if self.env.fleet.host(node).ephemeral:
             return True
         persistent = [other for other in oracle.stores if other != node and not self.env.fleet.host(other).ephemeral]
         return any(oracle.ever_held(other, digest) for other in persistent)

@@ -327,8 +327,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "evicts a user's own file together with the copies of a rotated put",
         "protocol/replication/deletion.py",
-        "ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))",
-        "ours == [self.ctx.node]",
+        "ours in ([], [self.ctx.node]) and all(map(is_ours, self.ctx.places(digest)))",
+        "ours in ([], [self.ctx.node])",
         "seeds checkpoints",
     ),
     Mutant(

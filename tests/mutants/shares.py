@@ -93,7 +93,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "deletes its part while another host's record of it arrives",
         "protocol/transfers/release.py",
-        "return False  # such as another host's record of an equal file",
+        "return  # such as another host's record of an equal file",
         "pass",
         _COPIES,
     ),

@@ -1,4 +1,4 @@
-"""An excluded node deletes its copy of a durable put, unless it is the only persistent node that has one."""
+"""An excluded node evicts its copy of a durable put, unless it is the only persistent node that has one."""
 
 import pytest
 
@@ -7,6 +7,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host
 from protocol.maintenance.sweep import FIRST_MS
+from tests.protocol.core.test_eviction import confirms
 from tests.protocol.core.test_expiry import unlinked
 from tests.protocol.core.test_streams import Writing
 from tests.support.cores import Bench, fleet, holding, only, private, record, sent
@@ -38,7 +39,8 @@ def test_only_a_persistent_origin_keeps_its_copy_beside_ephemeral_holders(is_eph
     alpha = among_ephemeral_nodes(is_ephemeral)
     made, out = durable_put(alpha)
     assert f.Release((made,)) in out
-    assert unlinked(out + end_sweep(alpha)) == [private(5).path] * is_ephemeral
+    assert unlinked(out) == []
+    assert unlinked(confirms(alpha, "gamma", "delta") + end_sweep(alpha)) == [private(5).path] * is_ephemeral
 
 
 def test_content_from_the_wal_gets_a_private_file_before_its_entry_is_released():
@@ -79,7 +81,8 @@ def test_the_copy_is_deleted_once_a_persistent_node_has_one():
     alpha = among_ephemeral_nodes()
     durable_put(alpha)
     alpha.connect("beta").told("beta", holding("beta", 5))
-    assert unlinked(end_sweep(alpha)) == [private(5).path]
+    assert unlinked(end_sweep(alpha) + confirms(alpha, "gamma", "delta")) == []
+    assert unlinked(confirms(alpha, "beta")) == [private(5).path]
 
 
 def test_the_copy_stays_if_the_persistent_holder_is_down():
@@ -94,7 +97,8 @@ def test_the_copy_is_deleted_if_a_persistent_node_has_put_the_same_content():
     alpha = among_ephemeral_nodes()
     durable_put(alpha)
     alpha.connect("beta").told("beta", record("model/other", 5, origin="beta"), holding("beta", 5))
-    assert unlinked(end_sweep(alpha)) == [private(5).path]
+    assert unlinked(end_sweep(alpha) + confirms(alpha, "gamma", "delta")) == []
+    assert unlinked(confirms(alpha, "beta")) == [private(5).path]
 
 
 @pytest.mark.parametrize("origin", ["alpha", "beta"])

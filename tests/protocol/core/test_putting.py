@@ -15,6 +15,7 @@ from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import MODIFIED, Batch, Holding, OfferItem, Record, RecordKey, Rows
+from tests.protocol.core.test_eviction import confirms
 from tests.support.cores import (
     NAMES,
     NOW,
@@ -458,8 +459,8 @@ def test_an_excluded_node_accepts_and_sends_but_creates_no_holding() -> None:
     assert [peer for peer, _ in sent(alpha.effects, m.Offer)] == ["beta", "gamma"]
     out = alpha.receipt("beta", made) + alpha.receipt("gamma", made)
     assert f.Release((made,)) in out
-    assert f.Unlink((private(5),)) in out
-    assert only(out, f.Publish) == []
+    assert f.Unlink((private(5),)) in confirms(alpha, "beta", "gamma")
+    assert only(out, f.Publish, f.Unlink) == []
 
 
 @pytest.mark.parametrize("name", ["spore/folders/beta", "spore/retired/watch/run7/00000000000000be"])

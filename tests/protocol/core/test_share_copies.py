@@ -15,6 +15,7 @@ from protocol.streams.save_retention import LATE_SHARE_MS
 from protocol.streams.sharing import ShareWriter
 from tests.protocol.core.test_series import swept
 from tests.protocol.core.test_shares import JOB, STEP, History, content, post, second, share_of
+from tests.protocol.core.test_streams import on_ephemeral_node
 from tests.support.cores import Bench, holding, only, rows_of
 
 WIDE = replace(JOB, nodes=("alpha", "beta", "kappa", "sigma"))
@@ -61,7 +62,7 @@ def test_a_save_whose_other_share_may_be_late_is_not_traded_for_one_without_copi
 
 @pytest.mark.parametrize("is_equal", [True, False])
 def test_a_host_keeps_its_part_while_it_commits_another_hosts_record_of_an_equal_file(is_equal):
-    bench = Bench().boot().connect("gamma", "delta")
+    bench = on_ephemeral_node().bench
     part = post(bench, ShareWriter(bench.core.streams, STEP, JOB, "1").add(*content(1)))
     bench.receipt("gamma", part)
     bench.told("delta", holding("delta", 1))

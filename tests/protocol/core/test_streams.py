@@ -25,11 +25,13 @@ from protocol.composites import (
 from protocol.fleet import ExternalStorage, Host, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.holds import hold_of
+from protocol.names import held_path
 from protocol.replication.retirements import KEPT_MS
 from protocol.streams import holding as hold_events
 from protocol.streams import pruning
 from protocol.streams.backup_controls import is_committing, known_controls
 from protocol.streams.writer import EpochWriter, MissingPartsError
+from tests.protocol.core.test_eviction import confirms
 from tests.support.cores import (
     NAMES,
     NOW,
@@ -108,6 +110,11 @@ class Writing:
         return sorted(each.size - 1_000 for each in known)
 
 
+def on_ephemeral_node():
+    hosts = fleet(Host("alpha", address="alpha:7946", ephemeral=True))
+    return Writing(Bench(of=hosts).boot().connect("gamma", "delta"))
+
+
 def their_part(number, content):
     return record(part_name(STREAM, Position(THEIRS, number)), content)
 
@@ -150,8 +157,8 @@ def test_a_holder_stores_a_part_privately():
     assert [item.path for item in publish.items] == [None]
 
 
-def test_the_origin_deletes_a_disposable_part_once_it_is_durable_and_keeps_any_other():
-    alpha = Writing()
+def test_an_ephemeral_origin_deletes_a_disposable_part_once_it_is_durable_and_keeps_any_other():
+    alpha = on_ephemeral_node()
     alpha.replicate(alpha.add(1, disposable=True), alpha.add(2))
     assert [place for unlink in only(alpha.bench.effects, f.Unlink) for place in unlink.places] == [private(1)]
 
@@ -521,7 +528,7 @@ def test_a_part_with_too_few_copies_is_not_inherited():
 
 
 def test_the_writer_reports_parts_whose_copies_are_all_gone():
-    alpha = Writing()
+    alpha = on_ephemeral_node()
     alpha.replicate(alpha.add(1, disposable=True))
     alpha.save(101, 1)
     assert alpha.writer.lost() == []
@@ -680,16 +687,17 @@ def test_a_node_asks_only_one_of_its_older_peers_for_the_retired_records_that_th
 def test_a_persistent_writer_keeps_its_copy_of_a_part_whose_holders_are_all_ephemeral(are_ephemeral):
     hosts = fleet(*(Host(name, address=f"{name}:7946", ephemeral=are_ephemeral) for name in NAMES[1:]))
     alpha = Writing(Bench(of=hosts).boot().connect("gamma", "delta", ephemeral=are_ephemeral))
-    part = alpha.add(1, disposable=True)
+    link = replace(private(5), path=held_path(digest(5), "alpha", 1))
+    part = alpha.post(alpha.writer.add(digest(5), digest(5), link.size, f.Referenced(link), disposable=True))
     alpha.replicate(part)
-    alpha.bench.tick()
+    confirms(alpha.bench, "gamma", "delta")
     assert alpha.view.has_copies([part])
     assert alpha.view.ctx.holds(part.digest) == are_ephemeral
 
 
 @pytest.mark.parametrize("is_replica", [False, True])
 def test_a_writer_deletes_its_file_of_a_durable_part_unless_it_holds_that_as_a_replica(is_replica):
-    writing = Writing()
+    writing = on_ephemeral_node()
     part = writing.add(5, disposable=True)
     writing.bench.has(places=[replace(private(5), published=is_replica)])
     writing.replicate(part)
