@@ -44,23 +44,25 @@ def halvings(history: Sequence[Record], measure: Measure) -> list[tuple[Record, 
     measured = [(record, amount) for record in reversed(history) if (amount := measure(record)) is not None]
     if not measured:
         return []
-    found = []
-    full, most = measured[0]
+    losses = []
+    last_full, peak_amount = measured[0]
     for (previous, previous_amount), (record, amount) in pairwise(measured):
-        if has_halved(most, amount):
-            found.append((full, record))
-            if previous != full and has_halved(previous_amount, amount):
-                found.append((previous, record))
-            most = amount
-        most = max(most, amount)
-        if amount >= FULL_SHARE * most:
-            full = record
-    return found
+        if has_halved(peak_amount, amount):
+            losses.append((last_full, record))
+            if previous != last_full and has_halved(previous_amount, amount):
+                losses.append((previous, record))
+            peak_amount = amount
+        peak_amount = max(peak_amount, amount)
+        if amount >= FULL_SHARE * peak_amount:
+            last_full = record
+    return losses
 
 
 def until_ms(copy: Record) -> int:
     """Return when a protected copy is deleted, or 0 for any other record."""
-    return (number_in(copy.meta, UNTIL) or 0) if copy.conflict_of and copy.state is State.LIVE else 0
+    if not copy.conflict_of or copy.state is not State.LIVE:
+        return 0
+    return number_in(copy.meta, UNTIL) or 0
 
 
 def has_ended(copy: Record, now_ms: int) -> bool:
@@ -74,16 +76,19 @@ def copies_for(ctx: Context, record: Record, versions: Sequence[Record]) -> list
     earlier = [version for version in standing(versions) if continues(ctx, record, version)]
     losses = halvings([record, *earlier], used_bytes)
     copies = [_copy(ctx, before) for before, after in losses if after == record and not _is_in_stream(ctx, before)]
-    return [copy for copy in copies if _has_a_place(ctx, copy)]
+    return [copy for copy in copies if _is_worth_keeping(ctx, copy)]
 
 
 def _copy(ctx: Context, version: Record) -> Record:
     """Return a version's copy. The "~" in the last part of its name keeps it out of any series of checkpoints."""
-    copy = set_apart(replace(version, meta=(*version.meta, (UNTIL, ctx.now_ms + PROTECTED_MS))), LABEL)
-    return replace(copy, name=f"{copy.name}/{version.digest.hex()[:12]}~{written_ms(version.hlc) // 1000}")
+    expiry = (UNTIL, ctx.now_ms + PROTECTED_MS)
+    expiring = replace(version, meta=(*version.meta, expiry))
+    copy = set_apart(expiring, LABEL)
+    written_seconds = written_ms(version.hlc) // 1000
+    return replace(copy, name=f"{copy.name}/{version.digest.hex()[:12]}~{written_seconds}")
 
 
-def _has_a_place(ctx: Context, copy: Record) -> bool:
+def _is_worth_keeping(ctx: Context, copy: Record) -> bool:
     """Whether a copy is new, and among the `COPIES_MAX` largest of its name."""
     if len(copy.name.encode()) > NAME_BYTES_MAX:
         return False
@@ -107,7 +112,9 @@ def _is_covered(ctx: Context, record: Record) -> bool:
 
 def _is_in_stream(ctx: Context, version: Record) -> bool:
     """Whether a database's stream has a snapshot with as much data, which its writer protects."""
-    indexes = () if is_folder(version.name) else ctx.catalog.below(f"{INDEX_KIND}/{version.name}", EPOCH_RECORDS_MAX)
+    if is_folder(version.name):
+        return False
+    indexes = ctx.catalog.below(f"{INDEX_KIND}/{version.name}", EPOCH_RECORDS_MAX)
     own = (index for index in indexes if called(index.name) == version.name and index.origin == ctx.node)
     return any((number_in(index.meta, USED) or 0) >= FULL_SHARE * used_bytes(version) for index in own)
 

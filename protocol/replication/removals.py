@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import takewhile
 
 from protocol.clock import modified_ns
 from protocol.values import DELETED_BYTES, MODIFIED, Digest, Hlc, Record, State
@@ -25,43 +24,49 @@ def recorded_again(others: Sequence[Record], removed: Digest, above: Hlc, versio
     `others` lists the survivors, newest first. The oldest is repeated to reach the kind's limit of `versions`.
     """
     count = versions if versions <= AGAIN_MAX else 1
-    stay = [*others, *[others[-1]] * count][:count]
-    return tuple(_again(record, removed, above + place) for place, record in enumerate(reversed(stay), 1))
+    padding = [others[-1]] * count
+    survivors = [*others, *padding][:count]
+    oldest_first = reversed(survivors)
+    return tuple(_with_removal(record, removed, hlc) for hlc, record in enumerate(oldest_first, above + 1))
 
 
-def _again(record: Record, removed: Digest, hlc: Hlc) -> Record:
+def _with_removal(record: Record, removed: Digest, hlc: Hlc) -> Record:
     """Return a copy of a record with a new timestamp, and with the removed version's digest added to its metadata."""
-    named = [*_named(record), (DELETED_BYTES, removed.hex())][-NAMED_MAX:]
+    removals = [*_removal_fields(record), (DELETED_BYTES, removed.hex())]
     others = [item for item in record.meta if item[0] not in (DELETED_BYTES, MODIFIED)]
-    return replace(record, hlc=hlc, meta=tuple(sorted([*others, *named, (MODIFIED, modified_ns(record))])))
+    fields = [*others, *removals[-NAMED_MAX:], (MODIFIED, modified_ns(record))]
+    return replace(record, hlc=hlc, meta=tuple(sorted(fields)))
 
 
 def removed_of(versions: Sequence[Record]) -> list[Record]:
-    naming = _naming(versions)
-    return [v for v in versions if any(n.order > v.order and n.deletes(v.digest) for n in naming)]
+    """Return the versions whose digest a later version lists as removed."""
+    rewritten = list(filter(names_removed, versions))
+    removed = []
+    for version in versions:
+        if any(later.order > version.order and later.deletes(version.digest) for later in rewritten):
+            removed.append(version)
+    return removed
 
 
 def standing(versions: Sequence[Record]) -> list[Record]:
-    """Return the live versions that are not deleted, removed or re-recorded. `versions` is newest first."""
-    above = list(takewhile(lambda version: version.state is not State.DELETED, versions))
-    gone = [*removed_of(above), *_recorded_before(above)]
-    return [version for version in above if version.state is State.LIVE and version not in gone]
-
-
-def _recorded_before(versions: Sequence[Record]) -> list[Record]:
-    """Return the records that were replaced by a re-timestamped copy when another version was removed."""
-    naming = _naming(versions)
-    return [v for v in versions if any(n.order > v.order and n.digest == v.digest for n in naming)]
+    """Return the live versions that are not deleted, removed or recorded again. `versions` is newest first."""
+    remaining = []
+    rewritten: list[Record] = []
+    for version in versions:
+        if version.state is State.DELETED:
+            break
+        is_replaced = any(later.digest == version.digest or later.deletes(version.digest) for later in rewritten)
+        if version.state is State.LIVE and not is_replaced:
+            remaining.append(version)
+        if names_removed(version):
+            rewritten.append(version)
+    return remaining
 
 
 def names_removed(record: Record) -> bool:
     """Whether this record was rewritten by `spore rm --version` and so lists the digest of a removed version."""
-    return record.state is State.LIVE and bool(_named(record))
+    return record.state is State.LIVE and bool(_removal_fields(record))
 
 
-def _naming(versions: Sequence[Record]) -> list[Record]:
-    return [version for version in versions if names_removed(version)]
-
-
-def _named(record: Record) -> list[tuple[str, str | int]]:
-    return [item for item in record.meta if item[0] == DELETED_BYTES] if record.meta else []
+def _removal_fields(record: Record) -> list[tuple[str, str | int]]:
+    return [item for item in record.meta if item[0] == DELETED_BYTES]

@@ -103,12 +103,16 @@ class Rotation:
 
     def _waiting(self) -> dict[str, list[PendingReplication]]:
         """Return this node's pending checkpoints that some store refuses, by series."""
-        closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
+        is_any_store_closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
         waiting: dict[str, list[PendingReplication]] = {}
         for pending in self.backlog.open.values():
-            kind = self.ctx.kind(pending.record.name) if pending.own and (closed or pending.refused) else None
+            is_refused = is_any_store_closed or pending.refused
+            if not (pending.own and is_refused):
+                continue
+            kind = self.ctx.kind(pending.record.name)
             if kind is not None and kind.newest_kept and (found := series_in(pending.record)):
-                waiting.setdefault(found[0], []).append(pending)
+                series, _ = found
+                waiting.setdefault(series, []).append(pending)
         return waiting
 
     # --- which nodes are full ---
@@ -127,9 +131,11 @@ class Rotation:
 
     def _is_full(self, node: NodeId, pending: PendingReplication, checkpoints: Sequence[Record]) -> bool:
         """Whether a node lacks space. A node that is draining or has failed also accepts nothing, but is not full."""
-        row, routing = self.members.alive[node], self.ctx.fleet.routing_for(node)
+        row = self.members.alive[node]
+        routing = self.ctx.fleet.routing_for(node)
         if row.accepting:
-            return bool(NO_SPACE.search(pending.refused.get(node, (0, ""))[1]))
+            _, refusal = pending.refused.get(node, (0, ""))
+            return NO_SPACE.search(refusal) is not None
         if not row.capacity_bytes:
             return False
         if 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes:
@@ -146,6 +152,7 @@ class Rotation:
     # --- deleting ---
 
     def _make_space(self, series: str, backlog: Sequence[PendingReplication]) -> None:
+        """Abandon the obsolete pending checkpoints of a series, and free the space that the others need."""
         if all(pending.asked for pending in backlog):
             return
         checkpoints = self.series.members(backlog[0].record)
@@ -159,19 +166,28 @@ class Rotation:
                 wanted.append(pending.record)
                 for node in full:
                     missing_bytes[node] = missing_bytes.get(node, 0) + pending.record.size
-        newest = next((index for index, record in enumerate(checkpoints) if record in wanted), len(checkpoints))
-        made = Round([], sorted(missing_bytes), self.ctx.now_ms)
-        for record in reversed(checkpoints[newest + 1 :]):
-            if all(size <= 0 for size in missing_bytes.values()):
+        for position, record in enumerate(checkpoints):
+            if record in wanted:
+                self._delete_oldest(series, record, checkpoints[position + 1 :], missing_bytes)
+                break
+
+    def _delete_oldest(
+        self, series: str, waiting: Record, older: Sequence[Record], missing_bytes: dict[NodeId, int]
+    ) -> None:
+        """Delete expendable checkpoints from the end of `older`, until no full node is missing any bytes."""
+        deleted = []
+        for record in reversed(older):
+            if max(missing_bytes.values()) <= 0:
                 break
             holders = [node for node in missing_bytes if self._holds(node, record.digest)]
-            if any(missing_bytes[node] > 0 for node in holders) and self._is_expendable(record):
-                self._delete(record, f"to make room for {called(checkpoints[newest].name)}")
-                made.deleted.append(record.digest)
+            frees_needed_space = any(missing_bytes[node] > 0 for node in holders)
+            if frees_needed_space and self._is_expendable(record):
+                self._delete(record, f"to make room for {called(waiting.name)}")
+                deleted.append(record.digest)
                 for node in holders:
                     missing_bytes[node] -= record.size
-        if made.deleted:
-            self._rounds[series] = made
+        if deleted:
+            self._rounds[series] = Round(deleted, sorted(missing_bytes), self.ctx.now_ms)
 
     def _abandon(self, pending: PendingReplication) -> None:
         """Stop replicating an obsolete checkpoint: settle for one remote copy, or delete it if it has none."""
@@ -210,18 +226,21 @@ class Rotation:
 
     def _await_space(self, series: str, backlog: Sequence[PendingReplication]) -> None:
         """Offer the pending checkpoints again, newest first, once the holders have deleted their copies."""
-        made, now = self._rounds[series], self.ctx.now_ms
-        if any(self._holds(node, digest) for node in made.nodes for digest in made.deleted):
-            if now - made.since_ms >= STUCK_MS:
+        freeing = self._rounds[series]
+        now_ms = self.ctx.now_ms
+        if any(self._holds(node, digest) for node in freeing.nodes for digest in freeing.deleted):
+            if now_ms - freeing.since_ms >= STUCK_MS:
                 del self._rounds[series]
             return
-        made.freed_ms = made.freed_ms or now
-        closed = any(node in self.members.alive and not self.members.alive[node].accepting for node in made.nodes)
-        if now - made.freed_ms < (REPORTED_MS if closed else FREED_MS):
+        freeing.freed_ms = freeing.freed_ms or now_ms
+        alive = self.members.alive
+        is_any_store_closed = any(node in alive and not alive[node].accepting for node in freeing.nodes)
+        wait_ms = REPORTED_MS if is_any_store_closed else FREED_MS
+        if now_ms - freeing.freed_ms < wait_ms:
             return
         del self._rounds[series]
         for pending in sorted(backlog, key=lambda pending: pending.record.hlc, reverse=True):
-            for node in made.nodes:
+            for node in freeing.nodes:
                 pending.refused.pop(node, None)
             self.offer(pending)
 
@@ -233,24 +252,31 @@ class Rotation:
         return bool(sharers) and not self.ctx.coming(record.digest) and all(map(self._is_rotated_out, sharers))
 
     def _is_rotated_out(self, record: Record) -> bool:
-        versions, keep = self.ctx.versions(record.name), self.series.kept(record)
+        """Whether a checkpoint meets all conditions in this module's description."""
+        versions = self.ctx.versions(record.name)
+        keep = self.series.kept(record)
         if UNDELETED_MARK in record.meta:
             return False
         if series_in(record) is None:  # a name with a `~` has successors, but no step to look for on the disk
             return False
         if not keep or record.conflict_of or not versions or versions[0].key != record.key:
             return False
-        ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
-        covered = [record] if are_kept(self.ctx, record.name) else versions  # `handover` keeps no conflict copies
-        writers = (each.origin for each in covered if each.state is State.LIVE and each.origin != self.ctx.node)
-        if ephemeral and not all(map(self.members.is_ephemeral, writers)):
-            return False  # it must not delete a persistent node's version (see gossip/rumors.py)
+        if not self._may_delete(record, versions):
+            return False
         if any(self.series.is_requested(version) for version in versions if version.state is State.LIVE):
             return False
         if not self.was_deleted_by_trainer(record):
             return False
         durable = self._durable_successors(record)
         return len(list(islice(durable, keep))) == keep
+
+    def _may_delete(self, record: Record, versions: Sequence[Record]) -> bool:
+        """Whether peers accept our tombstone. An ephemeral node must not delete a persistent node's version."""
+        if not (self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)):
+            return True
+        covered = [record] if are_kept(self.ctx, record.name) else versions  # `handover` keeps no conflict copies
+        writers = (each.origin for each in covered if each.state is State.LIVE and each.origin != self.ctx.node)
+        return all(map(self.members.is_ephemeral, writers))
 
     def _durable_successors(self, record: Record) -> Iterator[str]:
         """Yield the name of each newer durable checkpoint once: several versions of a name are one checkpoint."""
@@ -270,27 +296,32 @@ class Rotation:
             return False
         newer = (each for each in self.series.successors(record) if each.origin == record.origin)
         same_disk = (each for each in newer if text_in(each.meta, LINEAGE) == lineage)
-        if ROTATED_MARK in record.meta:  # the original is outside the root, so only a later put can tell
-            directory = text_in(record.meta, LISTED_DIRECTORY)
-            beside = (each for each in same_disk if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)
-            listed = next((text_in(each.meta, ON_DISK) for each in beside), "")
-            _, number = series_of(record.name) or ("", 0)
-            return bool(listed) and str(number) not in listed.split(",")
+        if ROTATED_MARK in record.meta:
+            return _is_missing_from_listing(record, same_disk)
         if record.origin != self.ctx.node:
-            return self._origin_says(record) is False and any(map(self._origin_says, same_disk))
-        on_disk = next((each for each in same_disk if self._has_original(each)), None)
-        if on_disk is None or self._has_original(record):
+            return self._has_origin_retracted(record) and any(True in self._origin_states(each) for each in same_disk)
+        if not any(map(self._has_original, same_disk)) or self._has_original(record):
             return False
         if pending := self.backlog.open.get(record.key):
             return pending.removed is not None or IN_ROOT_MARK in record.meta
-        if self.ctx.excluded:  # it states no holdings
-            return True
-        return self._origin_says(record) is False
+        return self.ctx.excluded or self._has_origin_retracted(record)  # an excluded node announces no copies
 
     def _has_original(self, record: Record) -> bool:
         return not all(map(is_ours, self.ctx.places(record.digest)))
 
-    def _origin_says(self, record: Record) -> bool | None:
-        """Return whether the origin states that it has the bytes, or None if it never had them."""
-        said = [h.present for h in self.ctx.catalog.statements(record.digest) if h.node == record.origin]
-        return any(said) if said else None
+    def _has_origin_retracted(self, record: Record) -> bool:
+        """Whether the origin once announced a copy, and has none now."""
+        return self._origin_states(record) == {False}
+
+    def _origin_states(self, record: Record) -> set[bool]:
+        """Return the values of `present` in the origin's holdings, of which it has one for each of its stores."""
+        return {held.present for held in self.ctx.catalog.statements(record.digest) if held.node == record.origin}
+
+
+def _is_missing_from_listing(record: Record, later_puts: Iterator[Record]) -> bool:
+    """Whether a later put lists the directory of a checkpoint's original, which is outside the root, without it."""
+    directory = text_in(record.meta, LISTED_DIRECTORY)
+    beside = (each for each in later_puts if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)
+    listed = next((text_in(each.meta, ON_DISK) for each in beside), "")
+    _, number = series_of(record.name) or ("", 0)
+    return bool(listed) and str(number) not in listed.split(",")

@@ -27,20 +27,26 @@ class Withdrawals:
         self._due_ms: dict[Digest, int] = {}  # the earliest first
 
     def note(self, holdings: Iterable[Holding]) -> None:
-        for digest in [holding.digest for holding in holdings if not holding.present]:
-            self._due_ms.pop(digest, None)
+        """Start the waiting time of each retracted holding again."""
+        for holding in holdings:
+            if holding.present:
+                continue
+            self._due_ms.pop(holding.digest, None)
             if len(self._due_ms) < NOTED_MAX:
-                self._due_ms[digest] = self.ctx.now_ms + HEARD_MS
+                self._due_ms[holding.digest] = self.ctx.now_ms + HEARD_MS
 
     def tick(self) -> None:
-        first = islice(self._due_ms.items(), EXAMINED_MAX)
-        due = [digest for digest, due_ms in first if due_ms <= self.ctx.now_ms]
+        """Delete the next batch of rows whose waiting time has ended."""
+        earliest = islice(self._due_ms.items(), EXAMINED_MAX)
+        due = [digest for digest, due_ms in earliest if due_ms <= self.ctx.now_ms]
         if not due:
             return
         self.ctx.catalog.expect(digests=due)
-        unneeded = [digest for digest in due if not self.ctx.catalog.sharers(digest) and not self.ctx.coming(digest)]
-        gone = [h.key for digest in unneeded for h in self.ctx.catalog.statements(digest) if not h.present]
+        retracted = []
         for digest in due:
             del self._due_ms[digest]
-        if gone:
-            self.ctx.commit(Batch(forget_holdings=tuple(gone)), lambda: None)
+            if self.ctx.catalog.sharers(digest) or self.ctx.coming(digest):
+                continue
+            retracted += [holding.key for holding in self.ctx.catalog.statements(digest) if not holding.present]
+        if retracted:
+            self.ctx.commit(Batch(forget_holdings=tuple(retracted)), lambda: None)

@@ -99,7 +99,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "deletes more checkpoints before the holders have freed the space",
         "protocol/replication/rotation.py",
-        "            self._rounds[series] = made",
+        "            self._rounds[series] = Round(deleted, sorted(missing_bytes), self.ctx.now_ms)",
         "            pass",
         "-x tests/protocol/core/test_rotation.py",
     ),

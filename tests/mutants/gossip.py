@@ -65,8 +65,8 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "drops a retracted holding while a record still counts its copies",
         "protocol/replication/withdrawals.py",
-        " if not self.ctx.catalog.sharers(digest) and not self.ctx.coming(digest)]",
-        "]",
+        "if self.ctx.catalog.sharers(digest) or self.ctx.coming(digest):",
+        "if False:",
         "-x tests/protocol/core/test_withdrawals.py",
     ),
     Mutant(
