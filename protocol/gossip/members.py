@@ -340,7 +340,8 @@ class Membership:
         """
         fleet, roots = self.ctx.fleet, set[NodeId]()
         informed = bool(self.alive) and self.ctx.now_ms >= self._first_dials_by_ms
-        for node in chain((self.ctx.node,), fleet.hosts, self.peers):
+        own = (self.ctx.node,) if self.ctx.scope is None else ()  # a guest stores no replicas
+        for node in chain(own, fleet.hosts, self.peers):
             host = fleet.host(node)
             around = self.is_alive(node) if informed and self.is_ephemeral(node) else self.is_around(node)
             if not (host.excluded or node in self.removed) and (node in fleet.hosts or around):

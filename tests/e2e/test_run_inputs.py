@@ -172,3 +172,19 @@ def test_all_hosts_of_a_job_get_the_same_version(fleet: LocalFleet, tmp_path: Pa
         for host in (first, second):
             assert host.wait() == 0, host.said()
             assert (host.disk / "code/version").read_text() == "1"
+
+
+def test_a_second_guest_gets_a_large_input_that_was_rewritten_on_the_only_node(tmp_path: Path) -> None:
+    first = "1" * (6 << 20)
+    with running({"a": {}}, copy_max="1MB") as home:
+        (tmp_path / "code").mkdir()
+        (tmp_path / "code/train.dat").write_text(first)
+        home.ask("a", "watch", path=str(tmp_path / "code"), name="code")
+        home.until(lambda: home.ask("a", "watches")[0]["files"], "the snapshot")
+        for name in ("gpu-1", "gpu-2"):
+            with guest(home, tmp_path / name, "run7") as machine:
+                project = machine.outputs.parent
+                command = ["sh", "-c", f"cd {machine.outputs}; test -e seen || echo 1 >seen; exit 3"]
+                assert machine.run("run7", command, f"--input=code={project}") == 3, machine.said()
+                assert (project / "train.dat").read_text() == first
+            (tmp_path / "code/train.dat").write_text("2" * len(first))
