@@ -128,9 +128,8 @@ class NodeCore:
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
-        self.releases = Releases(
-            self.publications, OwnParts(self.streams, self.eviction).keeping, self.eviction.add_own
-        )
+        keeping = OwnParts(self.streams, self.eviction).keeping
+        self.releases = Releases(self.publications, keeping, self.eviction.add_own)
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
         self.sweep = Sweep(
             ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction, self.releases
@@ -142,13 +141,16 @@ class NodeCore:
             custody, self.inbound, self.capabilities, self.walks, self._on_confirm, self.shutdown.on_farewell
         )
         self._link_to_later_components()
-        self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
-        self.inbound.start_from(boot * TRANSFERS_PER_BOOT)
+        self._number_transfers()
         self._unrestored: list[Entry] = []  # at most what the WAL holds
         self._heal_due_ms = 0
         self._healing = False
         self._handlers = self._handler_of_each_event()
         self._readers = self._reader_of_each_message()
+
+    def _number_transfers(self) -> None:
+        self.outbound.start_from(self.boot * TRANSFERS_PER_BOOT)
+        self.inbound.start_from(self.boot * TRANSFERS_PER_BOOT)
 
     def _link_to_later_components(self) -> None:
         """Give components the callbacks into those that are built after them."""
