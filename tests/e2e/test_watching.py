@@ -48,6 +48,8 @@ def restored(fleet: LocalFleet, node: str, target: Path, newest: dict[str, Any],
 def stored_bytes(fleet: LocalFleet, node: str) -> int:
     sizes = {}
     for folder, _, names in os.walk(fleet.nodes[node].root):
+        if ".spore/trash" in folder:
+            continue
         for name in names:
             try:
                 status = os.lstat(f"{folder}/{name}")
