@@ -84,7 +84,8 @@ def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path:
         assert not adopt_stream(fleet.nodes["a"].folder, "watch/run")
         fleet.ask("a", "watch", path=str(first), name="run", keep_last=2)
         old = [save(fleet, "a", first) for _ in range(2)]
-        fleet.until(lambda: not copies_below(fleet, "a", base, *old), "the copies are deleted", GENEROUS_SECONDS)
+        fleet.until(lambda: not copies_below(fleet, "a", old[0]), "the older save is deleted", GENEROUS_SECONDS)
+        assert copies_below(fleet, "a", base), "a guest cannot read the bucket"
         fleet.spore("a", "safe", "--outside", "--deadline", LONG)
         store.gate.down = True
         signalled(fleet, "a", signal.SIGKILL)
