@@ -64,10 +64,10 @@ class Guard:
         if not history.is_run:
             return set()
         timely = [point for point in history.points if self._is_timely(point.index)]
-        aged = {*self._by_age(history.points), *self._by_age(timely), *self._newest(timely)}
-        extra = {*history.kept, *aged}
+        by_time_alone = {*self._by_age(history.points), *self._by_age(timely), *self._newest(timely)}
+        extra = {*history.kept, *by_time_alone}
         if self._is_short():
-            yielding = {*history.starts} - aged
+            yielding = {*history.starts} - by_time_alone
             extra = {index for index in extra - yielding if self._is_foreign(index)}
         return {*extra, *self._newest(history.points)}
 

@@ -36,8 +36,11 @@ def abandoned(view: StreamView, stream: str, history: Sequence[Record]) -> list[
 
 
 def suspects_among(view: StreamView, branches: Sequence[Record]) -> list[Suspect]:
-    """Return the last durable snapshot of each abandoned branch. Somebody may have relied on it."""
-    suspects = []
+    """Return the last durable snapshot of each abandoned branch. Somebody may have relied on it.
+
+    The newest one with a lost part counts too, because that part's disk may return.
+    """
+    suspects = [Suspect([index], Cause.ABANDONED) for index in branches if view.has_lost_part(index)][:1]
     seen: set[str] = set()
     for index in branches:
         if index.name not in seen and view.was_replicated(index):

@@ -406,3 +406,11 @@ def test_a_protection_that_was_extended_by_a_slower_clock_is_not_extended_again_
     run.bench.now_ms -= HOUR_MS // 2
     run.post(holding.declared(holding.protection(best, Cause.NOT_RESUMED, run.bench.now_ms)))
     assert run.policy()[0].decisions() == []
+
+
+def test_a_damaged_abandoned_end_is_protected_with_the_intact_snapshot_before_it(monkeypatch):
+    run = Run()
+    intact = run.train(10)
+    damaged = run.train(20, durable=False)
+    monkeypatch.setattr(run.view, "has_lost_part", lambda index: index == damaged)
+    assert [each.history for each in upkeep.suspects_among(run.view, [damaged, intact])] == [[damaged], [intact]]
