@@ -58,7 +58,7 @@ class Reader:
         self.gap = ""  # why a catalog may lack changes to any name
         self._copies: dict[Digest, dict[Copy, None]] = {}
         self._intact: dict[Copy, bool] = {}
-        self.retired: set[Record] = set()  # of the snapshots in a root's trash, and those that a backup has marked
+        self.retired: set[Record] = set()  # from a root's trash, and from the documents that a backup has marked
         for root in self.roots:
             self._read_root(root)
             self._read_backup(root)

@@ -32,7 +32,7 @@ class Recoverable:
 
     @property
     def checkpoint(self) -> object:
-        """What the saves of one step have in common."""
+        """A key that is equal for the saves of one step."""
         return checkpoint_of(self.save) if self.save else self.id
 
     def allows(self, user: int) -> bool:

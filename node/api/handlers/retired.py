@@ -41,7 +41,7 @@ Source = Callable[[], AsyncGenerator[bytes]]
 
 @dataclass(slots=True)
 class _Search:
-    """What the nodes and this node's buckets have of one name."""
+    """The retired records of one name, and the nodes and buckets that have their content."""
 
     records: dict[str, Record] = field(default_factory=dict)
     nodes: dict[Digest, list[NodeId]] = field(default_factory=dict)
@@ -192,9 +192,27 @@ class RetiredHandler:
         core = self._agent.core
         if core.backlog.is_alone and record.name in search.buckets:
             search.buckets[record.name].streams.adopted([record])
-        elif not core.adoption.has_content(record):
+        elif not core.backlog.has_bytes(record.digest):  # a peer may be about to drop its copy
             await adopt_content(self._puts, record, await self._read(search, record))
         await ask_core(self._agent, partial(AdoptRecords, records=(record,)))
+
+
+async def from_own_trash(agent: Agent, record: Record, start: int, end: int) -> Blocks | None:
+    """Stream a range of a kept part, if this node's trash has it intact. A hold may have crossed its retirement."""
+
+    async def blocks() -> Blocks:
+        offset = 0
+        async for block in verified(record, trash.content(agent, agent.node, record.digest)):
+            if wanted := block[max(0, start - offset) : max(0, end - offset)]:
+                yield wanted
+            offset += len(block)
+
+    try:
+        async for _ in blocks():
+            pass
+    except (SporeError, OSError):
+        return None
+    return blocks()
 
 
 def _require_access(retired: Recoverable, name: str, user: int) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from node.agent.agent import Agent
 from node.agent.safety.repair import confirm_snapshot, lost_among, verify_ended
 from node.api.downloads import Blocks, Downloads
-from node.api.handlers.retired import RetiredHandler
+from node.api.handlers.retired import RetiredHandler, from_own_trash
 from node.api.remains import remains_of
 from node.api.stream_rows import StreamRows
 from node.directories.marks import is_directory
@@ -246,7 +246,12 @@ class WatchHandler:
         if not (digest or artifact):
             facts |= {"agent_directories": own, "superseded_directories": self.agent.watches.superseded(name, index)}
             facts |= {"continuing_directories": self.agent.watches.continuing(name, index)}
-        download = await self._downloads.open(record, [span], client_verifies=bool(end) and not artifact)
+        try:
+            download = await self._downloads.open(record, [span], client_verifies=bool(end) and not artifact)
+        except ApiError:
+            if (trashed := await from_own_trash(self.agent, record, *span)) is None:
+                raise
+            return facts | {"blake3": record.blake3.hex()}, trashed
         return facts | {"blake3": record.blake3.hex() if download.is_verified else ""}, download.blocks
 
     @cached_property

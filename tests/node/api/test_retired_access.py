@@ -1,4 +1,4 @@
-"""A retired snapshot is as private as it was while it was kept."""
+"""A retired snapshot is as private as it was while it was kept, and a kept one can be read from the trash."""
 
 import asyncio
 from dataclasses import replace
@@ -6,10 +6,13 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from node.api.downloads import Downloads
 from node.api.handlers.retired import RetiredHandler
+from node.api.handlers.watch import WatchHandler
 from node.ipc.errors import ApiError
 from protocol.collector.snapshots import Retired
 from protocol.errors import Code
+from storage.blobstore.blobs import InlineBlob
 from tests.node.backup.test_stream_archive import NEW, OLD
 
 OWNER, OTHER = 1000, 1001
@@ -36,3 +39,18 @@ def test_another_user_gets_no_part_of_a_private_snapshot() -> None:
             asyncio.run(refused())
         assert raised.value.code is code
     agent.blobstore.open_trashed.assert_not_called()
+
+
+def test_a_kept_snapshot_whose_holders_are_down_is_read_from_the_trash(monkeypatch) -> None:
+    monkeypatch.setattr(Downloads, "open", MagicMock(side_effect=ApiError("its holder is down")))
+    agent = MagicMock()
+    agent.core.streams.at.return_value = OLD.index
+
+    async def read(trashed: bytes) -> list[bytes]:
+        agent.blobstore.open_trashed.return_value = InlineBlob(trashed)
+        _, blocks = await WatchHandler(agent).part("run7", "00000000000000be/2", "", 0)
+        return [bytes(block) async for block in blocks]
+
+    assert asyncio.run(read(b"2")) == [b"2"]
+    with pytest.raises(ApiError, match="its holder is down"):
+        asyncio.run(read(b"3"))
