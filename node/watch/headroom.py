@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from node.runtime.context import AgentContext
 from node.watch.threads import in_thread
 from protocol.streams.summary import stream_of
+from storage.blobstore.trash import Trainer
 
 if TYPE_CHECKING:
     from node.watch.watch import Watch
@@ -27,10 +28,10 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
 
     The core then decides whether to skip a save, so that the agent's links never fill a trainer's disk.
     """
-    noted: dict[str, str] = {}
+    noted: list[Trainer] = []
     while True:
         saving = [watch.registration for watch in watches.values() if watch.expects_save()]
-        trainers = {each.path: stream_of(each.series or each.name) for each in saving}
+        trainers = [Trainer(each.path, stream_of(each.series or each.name), each.is_attempt) for each in saving]
         if trainers != noted:
             await in_thread(partial(context.blobstore.trash.note_trainers, trainers))
             noted = trainers

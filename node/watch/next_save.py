@@ -22,6 +22,7 @@ class NextSave:
         self._recent: deque[int] = deque(maxlen=RECENT_MAX)
         self._rewritten: dict[str, int] = {}  # the sizes of saves that are overwritten in place, and so need no space
         self._saved_at = time.monotonic()
+        self._has_saved_again = False  # a checkpoint has followed a snapshot that had one
 
     def expected_bytes(self, now: float) -> int:
         """Return the space to keep free at this monotonic time. An idle directory gets only the margin.
@@ -31,9 +32,10 @@ class NextSave:
         is_idle = now - self._saved_at > IDLE_SECONDS
         return margin_bytes(self.size_bytes) if is_idle else self.size_bytes
 
-    def is_expected(self, now: float) -> bool:
-        """Whether a trainer seems to be saving checkpoints to the directory."""
-        return bool(self._step_bytes or self._recent) and now - self._saved_at <= IDLE_SECONDS
+    def is_expected(self, now: float, is_attempt: bool = False) -> bool:
+        """Whether a trainer seems to be saving checkpoints. Outside `spore run`, an unchanged model is no evidence."""
+        has_saves = bool(self._step_bytes or self._recent) if is_attempt else self._has_saved_again
+        return has_saves and now - self._saved_at <= IDLE_SECONDS
 
     def keep_free_bytes(self) -> int:
         """Return the space that the agent's own copies must leave free on the directory's disk."""
@@ -42,6 +44,7 @@ class NextSave:
     def note_save(self, size_bytes: int) -> None:
         """Note a checkpoint, before its files are stored."""
         self._recent.append(size_bytes)
+        self._has_saved_again = self._step_bytes > 0
         self._saved_at = time.monotonic()
         self._estimate()
 

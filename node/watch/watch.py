@@ -116,7 +116,7 @@ class Watch:
         self._to_read_again: set[str] = set()
 
     def expects_save(self) -> bool:
-        return self._next_save.is_expected(time.monotonic())
+        return self._next_save.is_expected(time.monotonic(), self.registration.is_attempt)
 
     def next_save_bytes(self) -> int:
         """Return the space that the trainer's next save will take, or 0 if that is unknown."""

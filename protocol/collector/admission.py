@@ -99,8 +99,6 @@ class Admission:
         return is_local_save or self.is_erased(record)
 
     def is_erased(self, record: Record) -> bool:
-        """Whether a user has erased a record's name or, for a stream, a name above it."""
+        """Whether a user has erased a record's name or its run."""
         name = called(record.name)
-        while name and record.hlc > self.erased.get(name, -1):
-            name = name.rpartition("/")[0] if is_composite(record.name) else ""
-        return name != ""
+        return record.hlc <= max(self.erased.get(name, -1), self.erased.get(run_of(name), -1))

@@ -13,6 +13,7 @@ from protocol.values import Digest, Record
 MS_NS = 1_000_000
 RECORD_BYTES = 4096  # an entry's record takes a block
 GROUP_DIGITS = 16
+RUN_PREFIX = "watch/"
 
 
 class TrashReason(StrEnum):
@@ -73,7 +74,8 @@ def group_prefix(stream: str) -> str:
 
 
 def run_of(stream: str) -> str:
-    return "/".join(stream.split("/")[:2])
+    """Return the run that a stream belongs to. Any other name, such as that of a live file, stands alone."""
+    return "/".join(stream.split("/")[:2]) if stream.startswith(RUN_PREFIX) else stream
 
 
 def _hash(text: str, size_bytes: int) -> str:

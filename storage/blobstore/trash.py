@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from heapq import nsmallest
 from pathlib import Path
@@ -88,6 +88,14 @@ class Trashed(NamedTuple):
             case {"record": record, "reason": str(why), "at_ns": int(at)}:
                 return cls(record_from(record), TrashReason(why), at)
         raise ValueError("a trash entry needs record, reason and at_ns")
+
+
+class Trainer(NamedTuple):
+    """A watched directory that receives checkpoints."""
+
+    folder: str
+    stream: str
+    is_attempt: bool  # `spore run` began the watch
 
 
 class OtherFileSystemError(SporeError):
@@ -253,15 +261,15 @@ class Trash:
             self._collector.collect(self.clock_ns() // MS_NS, self.monotonic_ns() // MS_NS, limit_bytes)
             self._delete_removed()
 
-    def note_trainers(self, streams: Mapping[str, str]) -> None:
-        """Note the directories to which trainers are saving now, each with its stream."""
-        local = set()
-        for folder, stream in streams.items():
+    def note_trainers(self, trainers: Iterable[Trainer]) -> None:
+        """Note who is saving now. A mere watch may have no trainer, so it ends only its own trash."""
+        has_attempt = False
+        for folder, stream, is_attempt in trainers:
             with suppress(OSError):
                 if self._files.stat(Path(folder)).st_dev == self._files.stat(self._store.root).st_dev:
-                    local.add(run_of(stream))
-        self._is_trainers_disk = bool(local)
-        self.admission.local_runs |= local
+                    self.admission.local_runs.add(run_of(stream))
+                    has_attempt |= is_attempt
+        self._is_trainers_disk = has_attempt
 
     def no_room(self) -> str:
         """Return why this node keeps no retired snapshots, or ""."""

@@ -36,3 +36,20 @@ def test_a_holder_keeps_retired_saves_and_the_trainer_keeps_none(tmp_path: Path,
         first = unpack_retired(json.loads(min(files("a", f"trash/{SNAPSHOT_GLOB}")).read_bytes()))
         [pack] = fleet.until(lambda: files("a", f"trash/*{first.parts[-1].digest.hex()}"), "its part is in the trash")
         assert any(save in pack.read_bytes() for save in saves)
+
+
+def test_a_home_that_watches_a_project_with_a_model_keeps_its_trash(tmp_path: Path) -> None:
+    with running({name: HOSTS[name] for name in "ab"}) as fleet:
+
+        def write(node: str, run: str, file: str, seed: int) -> None:
+            (tmp_path / run).mkdir(exist_ok=True)
+            (tmp_path / "new").write_bytes(some_bytes(1 << 20, seed))
+            (tmp_path / "new").rename(tmp_path / run / file)
+            fleet.spore(node, "watch", str(tmp_path / run), "--name", run, "--keep-last", "1", "--wait")
+
+        for seed in range(2):
+            write("a", "project", "model.pt", seed)
+        for seed in range(2, 6):
+            write("b", "run", "last.ckpt", seed)
+        trash = fleet.nodes["a"].root / ".spore/trash"
+        fleet.until(lambda: list(trash.glob("*-snapshot-replica-*")), "a retired save is in the trash")

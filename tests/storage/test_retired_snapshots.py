@@ -22,7 +22,7 @@ from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.safe_paths import place_of, signature_of
 from storage.blobstore.store import open_store
-from storage.blobstore.trash import Dropped
+from storage.blobstore.trash import Dropped, Trainer
 from storage.blobstore.trash_entries import SNAPSHOT_GLOB
 from storage.files import FileLayer
 from tests.support.blobstores import hashed, record_of, some_bytes
@@ -270,12 +270,12 @@ def test_a_start_with_a_wrong_clock_expires_nothing(holder: Holder) -> None:
 def test_a_trainers_disk_gets_no_trash(holder: Holder, tmp_path: Path) -> None:
     holder.origin = "here"
     holder.drop(holder.save())
-    holder.trash.note_trainers({str(tmp_path): holder.stream})
+    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, is_attempt=True)])
     holder.trash.collect(DISK)
     holder.origin = "other"
     holder.drop(holder.save())
     assert (holder.trash_bytes(), holder.trash.no_room()) == (0, "a trainer saves to its disk")
-    holder.trash.note_trainers({"/proc": holder.stream})
+    holder.trash.note_trainers([Trainer("/proc", holder.stream, is_attempt=True)])
     holder.trash.collect(DISK)
     save = holder.drop(holder.save())
     assert holder.restorable() == [save]
@@ -300,3 +300,14 @@ def test_a_root_peer_removes_whole_snapshots(tmp_path: Path) -> None:
     assert other.space.reserve(1, b"d" * 32, 39 * SAVE) == ""
     assert one.restorable() == saves[1:]
     assert len(one.trash.retired()) == 1
+
+
+def test_erasing_a_directory_artifact_keeps_the_live_files_below_its_name(holder: Holder) -> None:
+    holder.stream = "data/project/app.db"
+    save = holder.drop(holder.save())
+    [part] = holder.drop([holder.part()])
+    holder.trash.erase("data/project", part.hlc)
+    assert holder.restorable() == [save]
+    assert holder.reads(part)
+    holder.trash.erase(holder.stream, part.hlc)
+    assert holder.trash_bytes() == 0
