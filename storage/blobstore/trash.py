@@ -116,6 +116,7 @@ class Trash:
         self.clock_ns: Callable[[], int] = time.time_ns
         self.monotonic_ns: Callable[[], int] = time.monotonic_ns
         self._lock = threading.RLock()
+        self._readers_lock = threading.Lock()  # for the event loop, because `_lock` is held during disk access
         self._collector = Collector(store.node, catalog)
         self._contents = self._collector.contents
         self.admission = self._collector.admission
@@ -387,12 +388,12 @@ class Trash:
     @contextmanager
     def protected(self, *digests: Digest) -> Iterator[None]:
         """Keep this content, and the snapshots with these indexes, during a restore, which may itself need space."""
-        with self._lock:
+        with self._readers_lock:
             self._collector.readers.update(digests)
         try:
             yield
         finally:
-            with self._lock:
+            with self._readers_lock:
                 self._collector.readers -= Counter(digests)
 
     def open(self, digest: Digest) -> Blob | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -311,3 +312,17 @@ def test_erasing_a_directory_artifact_keeps_the_live_files_below_its_name(holder
     assert holder.reads(part)
     holder.trash.erase(holder.stream, part.hlc)
     assert holder.trash_bytes() == 0
+
+
+def test_the_event_loop_does_not_wait_for_a_slow_removal(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restore() -> None:
+        with holder.trash.protected(b"d" * 32):
+            pass
+
+    def unlink(files: FileLayer, path: Path) -> None:
+        assert wait([loop.submit(restore)], timeout=10).done
+
+    holder.drop(holder.save())
+    monkeypatch.setattr(Unsynced, "unlink", unlink)
+    with ThreadPoolExecutor(1) as loop:
+        assert holder.trash.evict(DISK)
