@@ -59,7 +59,7 @@ class StreamWriter:
     async def add(self, content: Accepted, *, disposable: bool = False) -> None:
         """Add a part and start replicating it. It is retired unless the next snapshot needs it. Raises StreamError.
 
-        This node may give up its own copy of a `disposable` part once the part is durable.
+        This node may evict its own copy of a `disposable` part once the part is durable.
         """
         try:
             await wal_space(self._context)

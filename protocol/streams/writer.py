@@ -131,7 +131,7 @@ class EpochWriter:
         return True
 
     def add(self, digest: Digest, blake3: Digest, size: int, source: Source, disposable: bool = False) -> Put:
-        """Return the event that adds a part. This node may give up its copy of a durable, `disposable` part."""
+        """Return the event that adds a part. This node may evict its copy of a durable, `disposable` part."""
         self._leave_foreign_retirement()
         name = part_name(self.stream, self._allocate(digest))
         return Put(0, name, digest, blake3, size, MODE, source, meta=self._meta((), disposable))
