@@ -73,9 +73,11 @@ def answer(*words):
 
 def store_runs(fleet, top, random):
     first, second = ({"SPORE_DIR": str(fleet.nodes[node].folder)} for node in ("gpu", "other"))
+    states, ids = [], {}
     with Machine(top / "solo", first) as machine:
-        states = [attempt(machine, outputs(step, random)) for step in (100, 200, 300)]
-    ids = {row["step"]: row["snapshot"] for row in reversed(fleet.ask("home", "snapshots", name="run7"))}
+        for step in (100, 200, 300):
+            states.append(attempt(machine, outputs(step, random)))
+            ids[step] = fleet.ask("gpu", "snapshots", name="run7")[0]["snapshot"]
     fleet.spore("home", "restore", "run7", "--snapshot", ids[100], "--hold", "paper")
     fleet.spore("home", "restore", "run7", "--rollback", ids[200])
     shares = [below(LAYOUTS["DCP"].name, share) for share in LAYOUTS["DCP"].shares()]

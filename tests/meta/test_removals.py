@@ -87,3 +87,9 @@ def test_no_other_module_removes_stored_content() -> None:
     in_agent = {path: count for path, count in found.items() if not path.startswith(OUTSIDE_THE_STORE)}
     allowed = dict(word.split(":") for modules in ALLOWED.values() for word in modules.split())
     assert {path: count for path, count in in_agent.items() if count > int(allowed.get(path, 0))} == {}
+
+
+def test_one_module_removes_stored_content_from_backups() -> None:
+    """`targets` implements the deletion, and `bucket_copy` deletes its own temporary object."""
+    modules = ("removal", "streams/targets", "bucket_copy")
+    assert count_calls("node/backup", ("delete",)) == {f"node/backup/{name}.py": 1 for name in modules}
