@@ -1,7 +1,8 @@
 """At the start, removes the private files that a crash has left without a location, and reports all other such files.
 
-A file is a leftover only if this manifest has handled it. Either its journal names the file, so the crash came just
-before the unlink, or `DIR/arrivals` does, so it came just before the commit. Any other file may be the last copy.
+A file is a leftover only if this manifest has handled it. Either its journal has the file's removal, so the crash came
+just before the unlink, or only `DIR/arrivals` names it, so it came just before the commit. Any other file may be the
+last copy. In particular, a root that was rolled back lists retired saves, and lacks those that replaced them.
 """
 
 from __future__ import annotations
@@ -78,12 +79,14 @@ class Leftovers:
 
     def _handled(self, journals: Collection[str]) -> set[object]:
         paths: set[object] = set()
+        listed: set[str] = set()
         for name in journals:
             journal, _ = read_journal(self._context.store.root, name)
             paths.update(journal.serials)
+            listed.update(journal.files)
         with suppress(OSError):
             paths.update(self._arrivals.read_text(errors="replace").splitlines())
-        return paths
+        return paths - listed
 
     def _place(self, path: str, digest: Digest) -> Place:
         file = self._context.store.root / path

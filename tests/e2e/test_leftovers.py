@@ -7,11 +7,12 @@ from contextlib import closing
 import pytest
 
 from node.agent.leftovers import ARRIVALS
+from node.reader.catalog import encode_line, file_entry
 from tests.support.agents import GENEROUS_SECONDS, logged, running
 from tests.support.trees import write
 
 
-@pytest.mark.parametrize("crash", ["before the unlink", "before the commit"])
+@pytest.mark.parametrize("crash", ["before the unlink", "before the commit", "none: the root was rolled back"])
 def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, crash):
     write(tmp_path / "notes/plan", os.urandom(200_000))
     with running({"home": {}, "gpu": {"excluded": True}}) as fleet:
@@ -28,10 +29,14 @@ def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, cras
             manifest.execute("DELETE FROM records WHERE digest = ?", [bytes.fromhex(leftover.name)])
         if crash == "before the unlink":
             (home.folder / ARRIVALS).unlink()
-        else:
+            removal = encode_line(1_000_000, file_entry(str(leftover.relative_to(home.root))))
+            for journal in home.root.glob(".spore/catalog/*"):
+                journal.write_bytes(journal.read_bytes() + removal)
+        elif crash == "before the commit":
             for journal in home.root.glob(".spore/catalog/*"):
                 lines = journal.read_text().splitlines(keepends=True)
                 journal.write_text("".join(line for line in lines if leftover.name not in line))
         fleet.start("home")
-        assert (leftover.exists(), unknown.exists()) == (False, True)
-        logged(fleet, "home", "root_not_imported", "has 1 stored files")
+        is_kept = crash.startswith("none")
+        assert (leftover.exists(), unknown.exists()) == (is_kept, True)
+        logged(fleet, "home", "root_not_imported", f"has {1 + is_kept} stored files")
