@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from protocol.clock import age_ms
 from protocol.composites import (
     EPOCH_RECORDS_MAX,
     RETIRED,
@@ -26,6 +27,7 @@ from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.placement.lanes import in_filter
 from protocol.replication.logged_content import logging_origins
 from protocol.replication.policy import Policy
+from protocol.replication.retention import TOMBSTONE_MS
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.streams.save_order import saves_in
@@ -243,6 +245,8 @@ class StreamView:
 
     def _was_stored(self, record: Record) -> bool:
         """Whether a record's content has reached this node or another holder, or a node has reported its loss."""
+        if age_ms(record.hlc, self.ctx.now_ms) >= TOMBSTONE_MS:
+            return True  # such a report may have been forgotten
         statements = self.ctx.catalog.statements(record.digest)
         was_retracted = any(not held.present and held.seq > record.hlc for held in statements)
         return was_retracted or self.backlog.has_bytes(record.digest) or self.copies_made(record) > 0

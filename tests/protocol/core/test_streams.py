@@ -26,6 +26,7 @@ from protocol.fleet import ExternalStorage, Host, Routing
 from protocol.gossip.capabilities import STREAMS, folders_name
 from protocol.holds import hold_of
 from protocol.names import held_path
+from protocol.replication.retention import TOMBSTONE_MS
 from protocol.replication.retirements import KEPT_MS
 from protocol.streams import holding as hold_events
 from protocol.streams import pruning
@@ -602,7 +603,7 @@ def test_a_node_that_may_lack_rows_takes_no_old_part_for_unreferenced(state):
     assert alpha.contents() == [102]
 
 
-@pytest.mark.parametrize("part", ["never arrived", "was damaged", "may be in a backup"])
+@pytest.mark.parametrize("part", ["never arrived", "was damaged", "is older than any retraction", "may be in a backup"])
 def test_an_incomplete_snapshot_expires_only_if_it_was_never_stored_and_has_a_durable_successor(part):
     backups = (ExternalStorage("s3://bucket", "", "live"),) if part == "may be in a backup" else ()
     bench = Bench(of=fleet(routing=Routing(allowed_external_storage=backups))).boot().connect("gamma", "delta")
@@ -612,7 +613,7 @@ def test_an_incomplete_snapshot_expires_only_if_it_was_never_stored_and_has_a_du
     if part == "was damaged":
         bench.told("gamma", holding("gamma", 2)._replace(seq=records[-1].hlc + 1, present=False))
     alpha = Writing(bench, records[0])
-    bench.tick(pruning.GRACE_MS + 1_000)
+    bench.tick(1_000 + (TOMBSTONE_MS if part == "is older than any retraction" else pruning.GRACE_MS))
     bench.compares("gamma", "delta")
     assert pruning.collect_abandoned(alpha.view, STREAM) == []
     alpha.save(103, 3)
