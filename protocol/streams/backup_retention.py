@@ -22,7 +22,10 @@ from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record
 
 # A part that no document or known record needs may belong to a running upload, or to a document that is lost.
+# Its own age does not tell when that happened, so an empty marker beside it begins its grace period.
 ORPHAN_SECONDS = KEPT_MS // 1000
+ORPHAN_MARK = ".removed"
+UPLOAD_SECONDS = 3600  # a younger part gets no marker, which saves requests
 
 Epochs = Mapping[str, Epoch]
 
@@ -49,7 +52,7 @@ class PartObject:
     """An object with the content of one part, or a bundle of several small ones."""
 
     key: str
-    digest: Digest | None  # None for a bundle
+    digest: Digest | None  # None for a bundle or a marker
     modified: float  # Unix time
 
 
@@ -183,15 +186,32 @@ def rank_steps(names: Sequence[str]) -> list[str]:
 def surplus_parts(
     epochs: Epochs, backup: Backup, documents: Collection[str], uploaded: Collection[str], now: float
 ) -> list[str]:
-    """Return the parts that nothing needs once `documents` are deleted. This node has `uploaded` some of them."""
-    if backup.has_unreadable:
-        return []
-    needed = {key for document in backup.documents if document.key not in documents for key in document.objects}
-    recorded = {record.digest for epoch in epochs.values() for record in epoch.records.values()}
+    """Return the parts and markers that nothing needs once `documents` are deleted. This node has `uploaded` some."""
     freed = {key for document in backup.documents if document.key in documents for key in document.objects}
     freed.update(uploaded)
-    unneeded = (part for part in backup.parts if part.key not in needed and part.digest not in recorded)
-    return [part.key for part in unneeded if part.key in freed or now - part.modified > ORPHAN_SECONDS]
+    modified = _unneeded(epochs, backup, documents)
+    waiting = set()
+    for key in sorted(modified.keys() - freed):
+        marker = key + ORPHAN_MARK
+        if not key.endswith(ORPHAN_MARK) and now - modified.get(marker, now) <= ORPHAN_SECONDS:
+            waiting |= {key, marker}
+    return [key for key in modified if key not in waiting]
+
+
+def unmarked_orphans(epochs: Epochs, backup: Backup, now: float) -> set[str]:
+    """Return the parts whose grace period must begin."""
+    modified = _unneeded(epochs, backup, ())
+    old = (key for key in modified if now - modified[key] > UPLOAD_SECONDS)
+    return {key for key in old if key.removesuffix(ORPHAN_MARK) + ORPHAN_MARK not in modified}
+
+
+def _unneeded(epochs: Epochs, backup: Backup, documents: Collection[str]) -> dict[str, float]:
+    """Return when each object was written that no known record needs, and no document besides `documents`."""
+    if backup.has_unreadable:
+        return {}
+    needed = {key for document in backup.documents if document.key not in documents for key in document.objects}
+    recorded = {record.digest for epoch in epochs.values() for record in epoch.records.values()}
+    return {part.key: part.modified for part in backup.parts if part.key not in needed and part.digest not in recorded}
 
 
 def removed_documents(epochs: Epochs, backup: Backup) -> list[str]:

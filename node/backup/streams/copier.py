@@ -141,6 +141,8 @@ class StreamCopier:
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
         await self._in_thread(partial(self.archive.prune, documents, parts, retiring))
         self._uploaded.difference_update(parts)
+        for key in backup_retention.unmarked_orphans(epochs, backup, time.time()).difference(parts):
+            await self._in_thread(partial(self.archive.mark_removed, key))
         removed = [key for key in backup_retention.removed_documents(epochs, backup) if key not in held]
         deleted = [each.key for each in backup.verified if self._view.trash.hides(each.index)]
         for key in dict.fromkeys([*removed, *deleted]):

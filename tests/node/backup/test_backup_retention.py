@@ -18,7 +18,7 @@ from protocol.streams.backup_retention import ORPHAN_SECONDS, Epochs, numbers_of
 from protocol.streams.view import Epoch
 from protocol.values import LANE, Record
 
-STREAM, NOW = "watch/run7", 10_000
+STREAM, NOW = "watch/run7", 1_000_000
 
 # --- the released rules ---
 
@@ -154,6 +154,8 @@ def test_the_rules_choose_the_same_objects_as_the_released_ones() -> None:
         documents = surplus_documents(epochs, inventory, has_successor)
         parts = surplus_parts(epochs, inventory, documents, uploaded, NOW)
         assert backup_retention.surplus_documents(epochs, inventory.backup, has_successor) == documents, seed
-        assert backup_retention.surplus_parts(epochs, inventory.backup, documents, uploaded, NOW) == parts, seed
+        deleted = backup_retention.surplus_parts(epochs, inventory.backup, documents, uploaded, NOW)
+        assert deleted == surplus_parts(epochs, inventory, documents, uploaded, 0), seed  # none for its age alone
+        assert {*deleted, *backup_retention.unmarked_orphans(epochs, inventory.backup, NOW)} == set(parts), seed
         deleting += bool(documents and parts)
     assert deleting > 100

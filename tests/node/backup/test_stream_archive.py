@@ -89,7 +89,7 @@ def pruned(archive: StreamArchive, known: dict[str, Epoch], now: float = 1_000) 
     documents = surplus_documents(known, inventory.backup)
     archive.prune(documents, surplus_parts(known, inventory.backup, documents, (), now))
     assert isinstance(archive.target, Memory)
-    return sorted(int(content) for key, content in archive.target.contents.items() if "/parts/" in key)
+    return sorted(int(content) for key, content in archive.target.contents.items() if "/parts/" in key and content)
 
 
 OLD, NEW = snapshot(2, 0, 1), snapshot(4, 1, 3)
@@ -162,9 +162,33 @@ def test_a_retired_snapshot_is_hidden_at_once_and_deleted_after_its_grace_period
     assert len(target.contents) == len(NEW.records) + 1
 
 
+@pytest.mark.parametrize("returns", [False, True])
+def test_the_old_parts_of_a_missing_document_get_a_grace_period(returns: bool) -> None:
+    stored(target := Memory(), OLD, NEW)
+    before = dict(target.contents)
+    document = FOLDER + OLD.encode()[0]
+    del target.contents[document]
+    context = Mock()
+    view = context.core.streams
+    view.ctx.current.return_value = view.trash.hides.return_value = None
+    view.ctx.catalog.below.return_value = view.ctx.catalog.versions.return_value = ()
+    view.ctx.names_being_committed.return_value = ()
+    view.epochs.return_value = epochs(NEW)
+    copier = StreamCopier(context, STREAM, target, asyncio.to_thread)
+    copier.archive.survey()
+    asyncio.run(copier.prune())
+    assert before.keys() - target.contents.keys() == {document}
+    assert pruned(copier.archive, {}, now=6 * 86_400) == [0, 1, 2, 3, 4]
+    if returns:
+        target.contents[document] = before[document]
+    assert pruned(copier.archive, {}, now=8 * 86_400) == ([0, 1, 2, 3, 4] if returns else [1, 3, 4])
+    assert target.contents.keys() <= before.keys()
+
+
 def test_a_part_without_a_snapshot_is_deleted_once_it_is_old_unless_a_document_is_unreadable() -> None:
     archive = stored(target := Memory(), NEW)
     target.contents[FOLDER + part_key(record(9).digest)] = b"9"
+    archive.mark_removed(part_key(record(9).digest))
     assert pruned(archive, {}) == [1, 3, 4, 9]
     target.contents[later := f"{FOLDER}snapshots/ff.jsonl.gz"] = gzip.compress(b'{"format": 2, "bundles": {}}\n')
     assert pruned(archive, {}, now=1_000_000) == [1, 3, 4, 9]
