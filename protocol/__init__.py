@@ -21,7 +21,11 @@ The layers, from the top. Each imports only from those below it.
     core                          routes each event and message to one handler
     shutdown, maintenance         leaving without data loss; periodic tasks and eviction
     guests, alerts                what a guest may send and receive; which node sends which alert
-    transfers, streams            moving data; snapshots, their history and the leases of runs
+    runs                          the health and the inputs of runs
+    retention                     which snapshots to retire
+    leases                        which attempt may write a run
+    transfers, streams            moving data; reading and writing snapshots
+    collector                     when retired content leaves a disk
     replication                   which copies should exist
     gossip                        membership and metadata exchange
     events, context               the core's input; state that all components share

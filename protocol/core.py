@@ -49,12 +49,12 @@ from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.replication.rotation import Rotation
+from protocol.runs import input_holds
 from protocol.scope import GuestScope
 from protocol.shutdown.audits import AUDIT, Audits
 from protocol.shutdown.drain import NodeDrain
 from protocol.shutdown.evacuation import PLAN, Evacuation
 from protocol.shutdown.sequence import Shutdown
-from protocol.streams import input_holds
 from protocol.streams.upload_order import parts_in_turn, turns
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Message as SwimMessage

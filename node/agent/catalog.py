@@ -20,7 +20,7 @@ from node.runtime.context import DISK_ERRORS, AgentContext
 from protocol.composites import RETIRED
 from protocol.holds import HELD
 from protocol.names import INDEX_KIND, PART_KIND
-from protocol.streams.leases import LEASES
+from protocol.streams.lease_record import LEASES
 from protocol.streams.trash import DELETED
 from protocol.values import NO_DIGEST, Batch, Rows, State
 from storage.blobstore.safe_paths import ensure_folder

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from node.streams.writer import StreamError, ask_all
 from protocol.composites import EPOCH_RECORDS_MAX
-from protocol.streams import deleting, erasure
+from protocol.retention import deleting, erasure
 from protocol.values import Hlc, Record
 
 if TYPE_CHECKING:

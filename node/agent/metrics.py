@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from protocol.composites import count_artifacts
 from protocol.run_states import FAILED, INTERRUPTED, RUNNING, UNSAFE
-from protocol.streams.run_health import Protection, RunHealth
+from protocol.runs.health import Protection, RunHealth
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext

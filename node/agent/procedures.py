@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 from node.ipc.errors import ApiError
 from protocol.events import Declare
-from protocol.streams.procedures import Procedure, T
+from protocol.leases.procedures import Procedure, T
 from protocol.values import Record
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from node.render.text import in_time
 from protocol.run_states import RUNNING
-from protocol.streams.run_health import Protection, RunHealth
+from protocol.runs.health import Protection, RunHealth
 
 
 def alerts_about(health: RunHealth, before: dict[str, str], now_ms: int) -> dict[str, str]:

@@ -13,10 +13,10 @@ from node.agent.run_alerts import alerts_about
 from node.ipc.errors import ApiError
 from protocol.errors import Code, Reason
 from protocol.run_states import INTERRUPTED, RUNNING, UNSAFE
-from protocol.streams.run_health import RunHealth, health_of, is_recent, run_names, undeleted_reports
-from protocol.streams.run_progress import IsDurable, Progress, progress_of
-from protocol.streams.run_reports import Report
-from protocol.streams.run_tracking import Tracker
+from protocol.runs.health import RunHealth, health_of, is_recent, run_names, undeleted_reports
+from protocol.runs.progress import IsDurable, Progress, progress_of
+from protocol.runs.reports import Report
+from protocol.runs.tracking import Tracker
 from protocol.values import text_in
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from node.agent.admission_status import rejection_reason
 from node.render.text import in_bytes, in_time
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import BANDWIDTH_VARIABLE, LIVE
-from protocol.streams import run_fit
-from protocol.streams.run_progress import MOVING, Progress, why_share_is_blocked, why_waiting
-from protocol.streams.run_reports import Report
+from protocol.runs import fit as run_fit
+from protocol.runs.progress import MOVING, Progress, why_share_is_blocked, why_waiting
+from protocol.runs.reports import Report
 
 if TYPE_CHECKING:
     from node.agent.rate_limits import Limits

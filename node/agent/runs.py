@@ -3,7 +3,7 @@
     spore/runs/watch/NAME         the lease: `state`, the writer's random `token`, and at the end its `exit` code
     spore/runs/watch/NAME/seat-H  the lease of one host of a multi-host run, with its `note` for the other hosts
 
-`protocol.streams.tenure` has the procedures that take and conclude a lease. This module tracks which ones are live.
+`protocol.leases.tenure` has the procedures that take and conclude a lease. This module tracks which ones are live.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from node.ipc.errors import ApiError
 from node.ipc.runs import INTERRUPTED, RUNNING, SEAT
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
-from protocol.streams import leases, order, tenure
-from protocol.streams.leases import LEASES, Result
-from protocol.streams.procedures import Procedure, T, catch_up_with_listings
-from protocol.streams.quorum import Quorum, register_vote
-from protocol.streams.run_reports import ATTEMPT
-from protocol.streams.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
+from protocol.leases import tenure
+from protocol.leases.procedures import Procedure, T, catch_up_with_listings
+from protocol.leases.quorum import Quorum, register_vote
+from protocol.leases.tenure import Granted, LiveElsewhere, NoMajority, Overtaken
+from protocol.runs.reports import ATTEMPT
+from protocol.streams import lease_record as leases
+from protocol.streams import order
+from protocol.streams.lease_record import LEASES, Result
 from protocol.values import Hlc, NodeId, Record, text_in
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
-from protocol.streams import erasure
+from protocol.retention import erasure
 from protocol.values import Digest, NodeId
 from storage.blobstore.trash import Trash, Trashed, TrashReason
 from storage.manifest.queries import check_glob

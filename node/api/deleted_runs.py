@@ -12,8 +12,8 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.streams.writer import StreamError, ask_all
 from protocol.names import name_apart
 from protocol.replication.undeletion import restored_label
-from protocol.streams import deleting
-from protocol.streams.deleting import DeletedRun
+from protocol.retention import deleting
+from protocol.retention.deleting import DeletedRun
 from protocol.streams.summary import short_name, taken_at
 from protocol.values import Record
 from storage.blobstore.trash import TrashReason

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 from node.api.stream_rows import StreamRows
 from protocol.composites import position_of
 from protocol.names import called
+from protocol.retention.retired import Recoverable
 from protocol.steps import step_of
-from protocol.streams.retired import Recoverable
 from protocol.streams.trash import top_of
 from protocol.streams.view import StreamView
 from protocol.values import Record

@@ -8,7 +8,7 @@ from node.agent.agent import Agent
 from node.render.text import in_bytes
 from protocol.fleet import BANDWIDTH_VARIABLE
 from protocol.guests.quotas import quota_of
-from protocol.streams.run_fit import Capacity, Resource, Shortage, shortages, space_for
+from protocol.runs.fit import Capacity, Resource, Shortage, shortages, space_for
 from protocol.values import NodeId
 
 

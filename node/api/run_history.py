@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, TypedDict
 
 from protocol.holds import PRECAUTIONS, Cause, Hold, explanation
 from protocol.names import called
+from protocol.retention.keeping import Kept, Rule
 from protocol.shares.records import is_shared
 from protocol.steps import step_of
-from protocol.streams.keeping import Kept, Rule
 from protocol.streams.order import snapshots_of
-from protocol.streams.summary import Summary, stream_of
+from protocol.streams.summary import Summary, progress_of, stream_of
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import progress_of
 from protocol.values import Record
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from node.agent.run_alerts import attention_of
-from protocol.streams.run_health import Attempt, RunHealth
+from protocol.runs.health import Attempt, RunHealth
 
 if TYPE_CHECKING:
     from node.ipc.json_types.runs import AttemptRow, RunHealthFields

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.errors import Code
+from protocol.retention import save_rollback
 from protocol.shares.saves import Save
-from protocol.streams import save_rollback
 from protocol.streams.summary import short_name, stream_of
 from protocol.streams.view import StreamView
 

@@ -12,18 +12,18 @@ from node.ipc.interface import JsonObject
 from node.watch.shares.registry import incompleteness
 from protocol.composites import position_of
 from protocol.names import called
+from protocol.retention import save_retention, save_rollback
+from protocol.retention.reasons import reasons_for
+from protocol.retention.save_rollback import is_replaced
+from protocol.retention.watch_retention import KEEP_LAST
+from protocol.runs.health import RunHealth, is_recent
+from protocol.runs.progress import IsDurable
 from protocol.shares.saves import Save
 from protocol.steps import step_of
-from protocol.streams import save_retention, save_rollback
 from protocol.streams.order import snapshots_of
-from protocol.streams.reasons import reasons_for
-from protocol.streams.run_health import RunHealth, is_recent
-from protocol.streams.run_progress import IsDurable
 from protocol.streams.save_order import is_abandoned, is_continued, is_run, rollback_of, run_of
-from protocol.streams.save_rollback import is_replaced
 from protocol.streams.summary import Summary, snapshot_id, stream_of, taken_at
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import Record
 
 if TYPE_CHECKING:

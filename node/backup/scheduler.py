@@ -26,7 +26,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
-from protocol.streams import erasure
+from protocol.retention import erasure
 from protocol.values import NodeId, Record, RecordKey, State
 from storage.errors import StoreError
 

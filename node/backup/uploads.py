@@ -34,8 +34,8 @@ from protocol.fleet import LIVE, ExternalStorage
 from protocol.names import called, is_composite
 from protocol.placement import backup
 from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
-from protocol.streams import erasure
-from protocol.streams.backup_controls import stream_described_by
+from protocol.retention import erasure
+from protocol.retention.backup_controls import stream_described_by
 from protocol.values import NO_DIGEST, OPEN_MARK, Record, RecordKey, State
 from storage.errors import StoreError
 from storage.manifest.manifest import START

@@ -8,7 +8,7 @@ from contextlib import suppress
 from node.ipc.errors import ApiError
 from node.ipc.interface import AgentApi, JsonObject
 from node.ipc.runs import FAILED, INTERRUPTED, RUNNING, UNSAFE, require_run_name
-from protocol.streams.run_health import Protection
+from protocol.runs.health import Protection
 from protocol.streams.summary import stream_of
 
 ROWS_MAX = 8  # the card is the first, and must not push the others off the screen

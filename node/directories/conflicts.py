@@ -19,8 +19,8 @@ from protocol.errors import SporeError
 from protocol.names import called, folder_name
 from protocol.replication.conflicts import are_kept, describe_conflict_copy
 from protocol.replication.removals import standing
+from protocol.retention.directory_retention import SUPERSEDED_COPY, superseded_copies
 from protocol.streams.directory_conflicts import copies_of, copy_names, is_copy_for, writer_of
-from protocol.streams.directory_retention import SUPERSEDED_COPY, superseded_copies
 from protocol.streams.pruning import delete_snapshot
 from protocol.streams.writer import MODE
 from protocol.values import CONFLICT_OF, STAND_IN, Record

@@ -1,4 +1,4 @@
-"""Retires the old snapshots of one live file, by the rules in `protocol.streams.live_retention`."""
+"""Retires the old snapshots of one live file, by the rules in `protocol.retention.live_retention`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from node.streams import history
 from node.streams.registry import Streams
 from node.streams.writer import StreamWriter
 from protocol.replication.protected_copies import has_halved
-from protocol.streams import live_retention
-from protocol.streams.shrinking import data_bytes
+from protocol.retention import live_retention
+from protocol.retention.shrinking import data_bytes
 from protocol.values import Record
 
 PRUNE_SECONDS = 30.0

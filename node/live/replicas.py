@@ -18,7 +18,8 @@ from protocol.clock import age_ms
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
-from protocol.streams import live_expiry, pruning
+from protocol.retention import live_expiry
+from protocol.streams import pruning
 from protocol.values import Record, State
 from storage.errors import StoreError
 

@@ -25,7 +25,7 @@ from protocol.effects import Report
 from protocol.errors import Code, Reason, SporeError
 from protocol.names import called, name_apart
 from protocol.replication.lineage import LINEAGE, NOTE
-from protocol.streams import live_retention
+from protocol.retention import live_retention
 from protocol.values import ROTATED_MARK, STAND_IN, Record, text_in
 from storage.segments.format import Description, trailer
 

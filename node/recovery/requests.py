@@ -29,11 +29,11 @@ from protocol.composites import Position
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.links.ranges import Extent
 from protocol.names import INDEX_KIND, is_composite
+from protocol.retention.retired import recoverable
 from protocol.run_states import FINISHED
+from protocol.runs.health import Protection, health_of
 from protocol.shares.saves import Save
 from protocol.streams.output import hosts_of, output_stream
-from protocol.streams.retired import recoverable
-from protocol.streams.run_health import Protection, health_of
 from protocol.streams.summary import short_name, stream_of
 from protocol.values import Record
 from storage.errors import StoreError

@@ -17,7 +17,7 @@ from protocol.core import NodeCore
 from protocol.fleet import RESERVED_KIND, WATCH_KIND, Fleet
 from protocol.names import OWN_FOLDER, called, folder_name, is_composite
 from protocol.sketch.sketch import Sketch
-from protocol.streams.leases import LEASES, Lease
+from protocol.streams.lease_record import LEASES, Lease
 from protocol.streams.order import result_of, snapshots_of
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary, short_name, stream_of

@@ -1,4 +1,4 @@
-"""Describes the local data in a run's directory to the rules of `protocol.streams.local_files`."""
+"""Describes the local data in a run's directory to the rules of `protocol.runs.local_files`."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from node.ingest.checkpoints.names import is_log
 from node.restore.source import Source
 from node.watch.attempts import files_in, last_attempt, write_of
 from node.watch.checkpoints import Found
-from protocol.streams import local_files
-from protocol.streams.local_files import Choice, Directory, Local, Snapshot
+from protocol.runs import local_files
+from protocol.runs.local_files import Choice, Directory, Local, Snapshot
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import Listing
 

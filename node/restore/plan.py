@@ -15,7 +15,7 @@ from node.restore.local import LocalData
 from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.content import has_content
 from node.watch.exclusions import Scope, exclusion, scope_in
-from protocol.streams.local_files import Choice
+from protocol.runs.local_files import Choice
 from storage.errors import FileChangingError
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
 from storage.portable.sqlite_files import SIDECARS

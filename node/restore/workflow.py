@@ -102,7 +102,7 @@ def restore(
     With the id of a `snapshot`, no other is tried. `retired` is its row if it is in the trash.
 
     Local data that differs is moved to `.spore-aside`. With `keep_extra`, paths that the snapshot lacks stay. With
-    `keep_newer`, `protocol.streams.local_files` decides what stays, and torn checkpoints are moved aside. The
+    `keep_newer`, `protocol.runs.local_files` decides what stays, and torn checkpoints are moved aside. The
     checkpoints in `leave` stay as they are unless the snapshot has them.
 
     With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the

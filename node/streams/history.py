@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from node.runtime.context import AgentContext
 from node.streams.writer import StreamError, ask_all
 from protocol.effects import Report
-from protocol.streams import keeping, shrinking
+from protocol.retention import keeping, shrinking
 from protocol.values import Record
 
 SUMMARY_SECONDS = 3600.0  # a busy database retires a snapshot every second

@@ -17,7 +17,9 @@ from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.holds import held_snapshot
 from protocol.names import PART_KIND, called, is_composite, kind_in
-from protocol.streams import deleting, input_holds, pruning, upkeep
+from protocol.retention import deleting, upkeep
+from protocol.runs import input_holds
+from protocol.streams import pruning
 from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 

@@ -9,9 +9,9 @@ from node.streams.writer import ask_all
 from protocol.effects import Report
 from protocol.events import Declare
 from protocol.holds import explanation, held_snapshot
+from protocol.retention.watch_retention import content_of
 from protocol.streams.skipping import SKIPPED
 from protocol.streams.summary import Summary, snapshot_id
-from protocol.streams.watch_retention import content_of
 from protocol.values import Record
 
 NO_RULE = "it is not one of the last saves, and neither its age, a protection nor a hold keeps it"

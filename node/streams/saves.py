@@ -6,8 +6,8 @@ from node.runtime.context import AgentContext
 from node.streams import retiring
 from node.streams.writer import ask_all
 from protocol.effects import Report
-from protocol.streams import save_retention
-from protocol.streams.save_retention import Pruning
+from protocol.retention import save_retention
+from protocol.retention.save_retention import Pruning
 
 
 async def prune_saves(context: AgentContext, folder: str) -> None:

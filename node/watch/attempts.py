@@ -19,7 +19,7 @@ from pathlib import Path
 from node.host.atomic_files import replace_file
 from node.ingest.checkpoints.names import is_log
 from node.watch.checkpoints import checkpoints_in
-from protocol.streams.local_files import Attempt, Write
+from protocol.runs.local_files import Attempt, Write
 from storage.portable.walk import files_below, ignore_error
 
 FOLDER = "attempts"

@@ -15,7 +15,7 @@ from node.watch.registry import Registration
 from protocol.effects import Report
 from protocol.errors import Code
 from protocol.streams import order
-from protocol.streams.leases import RESULT_LEAD
+from protocol.streams.lease_record import RESULT_LEAD
 
 if TYPE_CHECKING:
     from node.watch.watch import Watch

@@ -14,9 +14,10 @@ from node.watch.registry import Registration
 from node.watch.terms import Choice
 from node.watch.update import Update
 from protocol.holds import Cause
+from protocol.retention import regressions
+from protocol.runs import resuming
+from protocol.runs.resuming import Saved
 from protocol.steps import folder_of, is_behind, is_setting, newest_of, series_key, step_of
-from protocol.streams import regressions, resuming
-from protocol.streams.resuming import Saved
 from protocol.streams.summary import Summary, shortened
 from storage.snapshots.listing import REWRITTEN_MAX, Listing
 

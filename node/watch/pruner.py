@@ -10,8 +10,9 @@ from node.streams.writer import StreamWriter, ask_all
 from node.watch.registry import Registration
 from protocol.effects import Report
 from protocol.holds import Cause
-from protocol.streams import holding, making_space, order, pruning, upkeep
-from protocol.streams.watch_retention import Suspect, WatchPolicy
+from protocol.retention import making_space, upkeep
+from protocol.retention.watch_retention import Suspect, WatchPolicy
+from protocol.streams import holding, order, pruning
 from protocol.values import Record
 
 FOR_SPACE = "the holders or the quota have no space for the newest save"

@@ -13,9 +13,9 @@ from node.ingest.checkpoints.names import is_log
 from node.ipc import runs
 from node.watch.reads import HIDING_SECONDS, Reads
 from node.watch.update import Update
+from protocol.runs import resuming
+from protocol.runs.resuming import Descent, Saved
 from protocol.steps import is_setting
-from protocol.streams import resuming
-from protocol.streams.resuming import Descent, Saved
 from storage.snapshots.listing import Listing
 
 BUSY_SECONDS = 2.0  # that a question waits for a running update

@@ -46,7 +46,7 @@ class Registration:
     command: str = ""  # of that attempt; see `protocol.streams.summary.command_of`
     attempt_ms: int = 0  # when that attempt began the watch, and then when it started its command
     checkpoint_globs: list[str] = field(default_factory=list)  # of that attempt's `--checkpoints`
-    descent: dict[str, Any] = field(default_factory=dict)  # of its saves; see `protocol.streams.resuming.Descent`
+    descent: dict[str, Any] = field(default_factory=dict)  # of its saves; see `protocol.runs.resuming.Descent`
     named: list[str] = field(default_factory=list)  # the exclusions that were logged
 
 

@@ -20,7 +20,7 @@ from node.watch.snapshotter import Snapshotter
 from node.watch.threads import in_thread
 from node.watch.update import Update
 from protocol.holds import Cause
-from protocol.streams.regressions import cause_between
+from protocol.retention.regressions import cause_between
 from protocol.streams.summary import Summary, owners_text, shortened
 from protocol.streams.trash import OBEYS_MARK
 from protocol.streams.writer import MissingPartsError

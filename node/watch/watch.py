@@ -44,8 +44,8 @@ from node.watch.updater import Updater
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import Routing
+from protocol.runs.resuming import Descent, Saved
 from protocol.streams.order import snapshots_of
-from protocol.streams.resuming import Descent, Saved
 from protocol.streams.summary import Summary, snapshot_id, stream_of
 from protocol.streams.writer import MissingPartsError
 from protocol.values import Record

@@ -7,7 +7,7 @@ import json
 from protocol.alerts.cluster import is_answering
 from protocol.alerts.records import current_below
 from protocol.run_states import INTERRUPTED, RUNNING
-from protocol.streams.leases import LEASES, Lease, lease_of
+from protocol.streams.lease_record import LEASES, Lease, lease_of
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
 

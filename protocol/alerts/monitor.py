@@ -11,7 +11,7 @@ from protocol.alerts.records import NodeReport, Role, Sent
 from protocol.alerts.values import Alert, Event, Key, Observation, Thresholds, short_hash
 from protocol.clock import stamp_ms
 from protocol.run_states import INTERRUPTED, RUNNING
-from protocol.streams.run_health import RECENT_MS, RunHealth
+from protocol.runs.health import RECENT_MS, RunHealth
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 

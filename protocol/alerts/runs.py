@@ -14,7 +14,7 @@ from protocol.alerts.values import (
     printable,
 )
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, PREEMPTED, RUNNING, UNSAFE
-from protocol.streams.run_health import Protection, RunHealth
+from protocol.runs.health import Protection, RunHealth
 from protocol.values import NodeId
 
 _ENDINGS = {FINISHED: Event.RUN_FINISHED, FAILED: Event.RUN_FAILED, UNSAFE: Event.RUN_UNSAFE}

@@ -13,7 +13,7 @@ from protocol.alerts.monitor import Inputs, Monitor
 from protocol.alerts.outbox import Outbox
 from protocol.alerts.records import NodeReport, Role, Sent
 from protocol.alerts.values import Key, Notice, printable
-from protocol.streams.procedures import Procedure, Timer, catch_up
+from protocol.leases.procedures import Procedure, Timer, catch_up
 from protocol.streams.view import StreamView
 
 POLL_MS = 1_000

@@ -40,8 +40,8 @@ class Thresholds:
 
     not_continued_ms: int = 900_000  # a scheduler needs some minutes to find and start a machine
     machine_lost_ms: int = 120_000  # longer than a reboot
-    not_durable_ms: int = 60_000  # after `run_health` has found the run at risk
-    not_saving_ms: int = 0  # since the last save; with 0, `run_health` decides by the run's own intervals
+    not_durable_ms: int = 60_000  # after `runs.health` has found the run at risk
+    not_saving_ms: int = 0  # since the last save; with 0, `runs.health` decides by the run's own intervals
     no_live_copy_ms: int = 120_000
     holder_full_ms: int = 120_000  # pruning frees space soon after a save
 

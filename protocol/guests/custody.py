@@ -20,9 +20,10 @@ from protocol.guests.records import is_ours
 from protocol.holds import Cause, Hold, held_snapshot, hold_of
 from protocol.messages import NO_SPACE, OVER_QUOTA
 from protocol.names import called
+from protocol.retention import deleting
 from protocol.scope import Access
 from protocol.shares.records import is_shared
-from protocol.streams import deleting, holding, pruning
+from protocol.streams import holding, pruning
 from protocol.streams.trash import Deletion, deleted_stream, top_of
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Record, Rows

@@ -16,9 +16,10 @@ from protocol.guests.quotas import quota_of
 from protocol.guests.records import is_ours
 from protocol.holds import Cause, Hold
 from protocol.names import called
+from protocol.retention import keeping
+from protocol.retention.keeping import Point, Protected
 from protocol.scope import Access
-from protocol.streams import holding, keeping
-from protocol.streams.keeping import Point, Protected
+from protocol.streams import holding
 from protocol.streams.view import StreamView
 from protocol.values import Record
 

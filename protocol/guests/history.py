@@ -11,14 +11,15 @@ from protocol.events import Declare
 from protocol.fleet import WATCH_KIND
 from protocol.holds import Hold
 from protocol.names import called, kind_in
+from protocol.retention import keeping, shrinking, upkeep, watch_retention
+from protocol.retention.keeping import Point, Rule
+from protocol.retention.save_history import SaveHistory
+from protocol.retention.watch_retention import WatchPolicy
 from protocol.shares.records import is_shared
-from protocol.streams import keeping, order, output, shrinking, upkeep, watch_retention
-from protocol.streams.keeping import Point, Rule
-from protocol.streams.save_history import SaveHistory
+from protocol.streams import order, output
 from protocol.streams.save_order import run_of
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import WatchPolicy
 from protocol.values import Record, number_in
 
 

@@ -6,10 +6,10 @@ from protocol.clock import COUNTER_BITS, stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, index_name, is_index, part_name, position_of
 from protocol.gossip.members import Membership
 from protocol.names import INDEX_KIND, PART_KIND, RESERVED_KIND, called, is_composite
+from protocol.runs import inputs
 from protocol.scope import Access, is_guest, stream_of, token_of
 from protocol.shares.records import host_of, is_shared
-from protocol.streams import inputs
-from protocol.streams.leases import current_lease
+from protocol.streams.lease_record import current_lease
 from protocol.streams.summary import short_name
 from protocol.streams.trash import Deletion, deleted_stream, deletion_name, top_of
 from protocol.streams.view import StreamView

@@ -30,10 +30,10 @@ from protocol.replication.deletion import UNLINK_MS, Deletions
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.series import series_in
+from protocol.retention.watch_retention import content_of
 from protocol.shares.records import is_shared
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import content_of
 from protocol.values import ROTATED_MARK, Digest, NodeId, Place, Record
 
 GIVEN_UP_MAX = 256  # saves that are remembered for status reports

@@ -11,7 +11,7 @@ from protocol.composites import needs_of, position_of
 from protocol.maintenance.eviction import Eviction
 from protocol.names import called
 from protocol.shares.records import is_shared
-from protocol.streams.leases import current_lease
+from protocol.streams.lease_record import current_lease
 from protocol.streams.summary import Summary, short_name
 from protocol.streams.view import StreamView
 from protocol.transfers.release import Keeping

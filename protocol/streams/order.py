@@ -12,7 +12,7 @@ from protocol.composites import Position, parent_of, position_of, retirement_nam
 from protocol.names import called
 from protocol.shares.records import is_shared
 from protocol.streams import pruning
-from protocol.streams.leases import Result, current_lease
+from protocol.streams.lease_record import Result, current_lease
 from protocol.streams.summary import Summary, short_name, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, Record

@@ -12,9 +12,8 @@ from itertools import takewhile
 from protocol.composites import position_of
 from protocol.names import called
 from protocol.streams import upload_order
-from protocol.streams.summary import Summary
+from protocol.streams.summary import Summary, progress_of
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import progress_of
 from protocol.values import Record
 
 SKIPPED = "it was not sent, because a newer save replaced it first"

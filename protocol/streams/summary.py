@@ -67,6 +67,14 @@ class Summary:
         return not user or set(self.private_to.split()) <= {str(user)}
 
 
+def progress_of(index: Record) -> tuple[int, ...]:
+    """Rank a snapshot by its step, or else by its saves since the training began. Without a checkpoint, by its size."""
+    summary = Summary.of(index)
+    if not summary.checkpoint:
+        return 0, summary.size
+    return 1, summary.step, summary.trained or summary.save
+
+
 def owners_text(before: str, owners: set[int]) -> str:
     """Add owners to `private_to`. None is ever removed, because a pack may still contain a deleted file."""
     users = {*before.split(), *map(str, sorted(owners))}

@@ -21,8 +21,8 @@ from protocol.names import called
 from protocol.replication.pending import PendingReplication
 from protocol.replication.save_parts import MINOR_RATIO
 from protocol.shares.records import is_shared
+from protocol.streams.summary import progress_of
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import progress_of
 from protocol.values import STAND_IN, Record, RecordKey, text_in
 
 PATIENCE_MS = 60_000  # a refused or interrupted save keeps its turn for this long, while history makes space for it

@@ -8,7 +8,7 @@ from random import Random
 from protocol.alerts.outbox import DELIVERY_MS_MAX
 from protocol.alerts.sender import Failure
 from protocol.alerts.values import Notice
-from protocol.streams.run_health import RunHealth, health_of, is_recent, run_names
+from protocol.runs.health import RunHealth, health_of, is_recent, run_names
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
 from simulations.engine.schedule import Schedule

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage, Fleet
 from protocol.names import called, is_composite
-from protocol.streams import backup_controls, backup_retention
-from protocol.streams.backup_retention import Backup, Document, PartObject
+from protocol.retention import backup_controls, backup_retention
+from protocol.retention.backup_retention import Backup, Document, PartObject
 from protocol.values import Record, RecordKey
 from simulations.engine.rng import between
 

@@ -16,7 +16,7 @@ from protocol.gossip.anti_entropy import TRIED_MAX
 from protocol.gossip.members import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
-from protocol.streams.leases import LEASES
+from protocol.streams.lease_record import LEASES
 from protocol.swim import dissemination, state
 from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from protocol.streams import leases, order
-from protocol.streams.run_progress import progress_of, why_waiting
-from protocol.streams.run_reports import Report, reports_of
-from protocol.streams.run_tracking import Tracker
+from protocol.runs.progress import progress_of, why_waiting
+from protocol.runs.reports import Report, reports_of
+from protocol.runs.tracking import Tracker
+from protocol.streams import lease_record as leases
+from protocol.streams import order
 from protocol.streams.summary import Summary, stream_of
 from simulations.checks.runs import RunRules
 from simulations.fakes.node import SimNode

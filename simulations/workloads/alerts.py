@@ -13,7 +13,7 @@ from protocol.alerts.sender import POLL_MS, Sender
 from protocol.alerts.values import Event, Thresholds
 from protocol.events import Declare
 from protocol.run_states import FAILED, FINISHED, PREEMPTED, STOPPED, UNSAFE
-from protocol.streams.run_tracking import BLOCKED_MS
+from protocol.runs.tracking import BLOCKED_MS
 from protocol.values import NodeId, Record, State
 from simulations.checks.alerts import AlertRules, Incident
 from simulations.fakes.alerts import SimRuns, SimWebhook

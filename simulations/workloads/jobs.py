@@ -13,14 +13,15 @@ from random import Random
 
 from protocol.fleet import MIB
 from protocol.holds import Cause, held_snapshot
+from protocol.leases import tenure
+from protocol.leases.procedures import catch_up
+from protocol.leases.tenure import Granted
+from protocol.retention import save_retention, save_rollback
+from protocol.retention.keeping import EXTRA_MAX
 from protocol.shares.records import NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
-from protocol.streams import save_retention, save_rollback, tenure
-from protocol.streams.keeping import EXTRA_MAX
-from protocol.streams.procedures import catch_up
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, slack_ms
 from protocol.streams.summary import short_name
-from protocol.streams.tenure import Granted
 from protocol.values import NodeId
 from simulations.checks.saves import SaveRules, TrueSave
 from simulations.checks.snapshots import SnapshotRules

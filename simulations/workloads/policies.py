@@ -6,12 +6,13 @@ from collections.abc import Sequence
 
 from protocol.composites import Meta
 from protocol.events import Declare
-from protocol.streams import keeping, marks, order, shrinking
-from protocol.streams.directory_retention import DirectoryPolicy
-from protocol.streams.live_retention import LivePolicy
+from protocol.retention import keeping, shrinking
+from protocol.retention.directory_retention import DirectoryPolicy
+from protocol.retention.live_retention import LivePolicy
+from protocol.retention.watch_retention import WatchPolicy
+from protocol.streams import marks, order
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import WatchPolicy
 from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 from simulations.workloads.sources import Database, Directory, DirectoryArtifact

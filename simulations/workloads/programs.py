@@ -11,7 +11,7 @@ from typing import TypeVar, cast
 
 from protocol.effects import Answer
 from protocol.events import Audit, Await, Declare, Inherit, Put
-from protocol.streams.procedures import Procedure
+from protocol.leases.procedures import Procedure
 from protocol.values import Record
 from simulations.checks.oracle import Request
 from simulations.fakes.node import SimNode

@@ -7,7 +7,8 @@ from random import Random
 
 from protocol.composites import Retirement, retirement_name
 from protocol.events import Declare
-from protocol.streams import deleting, holding
+from protocol.retention import deleting
+from protocol.streams import holding
 from protocol.streams.pruning import NUMBERS
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView

@@ -1,16 +1,18 @@
-"""One simulated attempt's use of a run's lease, with the procedures of `protocol.streams.tenure`."""
+"""One simulated attempt's use of a run's lease, with the procedures of `protocol.leases.tenure`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from protocol.events import Declare
+from protocol.leases import tenure
+from protocol.leases.procedures import catch_up_with_listings
+from protocol.leases.quorum import Quorum
+from protocol.leases.tenure import Granted
 from protocol.run_states import RUNNING, STOPPED
-from protocol.streams import leases, order, tenure
-from protocol.streams.leases import Lease
-from protocol.streams.procedures import catch_up_with_listings
-from protocol.streams.quorum import Quorum
-from protocol.streams.tenure import Granted
+from protocol.streams import lease_record as leases
+from protocol.streams import order
+from protocol.streams.lease_record import Lease
 from protocol.values import Hlc, Record
 from simulations.fakes.node import SimNode
 from simulations.workloads.programs import Program, SimTimer, Step, accepted, execute

@@ -7,8 +7,9 @@ from random import Random
 
 from protocol.events import Declare
 from protocol.holds import Hold
-from protocol.streams import confirmation, deleting, holding, order, pruning
-from protocol.streams.confirmation import HoldOutcome
+from protocol.retention import confirmation, deleting
+from protocol.retention.confirmation import HoldOutcome
+from protocol.streams import holding, order, pruning
 from protocol.streams.summary import short_name
 from protocol.values import Record
 from simulations.checks.runs import RunRules, RunSnapshot

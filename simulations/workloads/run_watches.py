@@ -7,10 +7,11 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from protocol.holds import Cause
-from protocol.streams import holding, making_space, order, pruning, regressions, upkeep
+from protocol.retention import making_space, regressions, upkeep
+from protocol.retention.watch_retention import Suspect, WatchPolicy
+from protocol.streams import holding, order, pruning
 from protocol.streams.summary import Summary
 from protocol.streams.trash import OBEYS_MARK
-from protocol.streams.watch_retention import Suspect, WatchPolicy
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import DIGEST_BYTES, Digest, Record
 from simulations.checks.runs import EMPTY, Content, RunRules, TrueAttempt

@@ -8,9 +8,10 @@ from __future__ import annotations
 from random import Random
 
 from protocol.events import CatchUp
-from protocol.streams import deleting, order, pruning, upkeep
-from protocol.streams.quorum import register_vote
-from protocol.streams.watch_retention import KEEP_LAST
+from protocol.leases.quorum import register_vote
+from protocol.retention import deleting, upkeep
+from protocol.retention.watch_retention import KEEP_LAST
+from protocol.streams import order, pruning
 from protocol.values import NodeId
 from simulations.checks.runs import RunRules
 from simulations.engine.links import Cut

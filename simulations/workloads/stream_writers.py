@@ -12,7 +12,8 @@ from protocol.composites import position_of
 from protocol.effects import Answer, Referenced, Source
 from protocol.events import Await, CatchUp, Put
 from protocol.names import held_path
-from protocol.streams import live_expiry, pruning
+from protocol.retention import live_expiry
+from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import Digest, NodeId, Record
 from simulations.checks.snapshots import SnapshotRules

@@ -33,7 +33,7 @@ class Index:
     incomplete: set[str] = field(default_factory=set)  # checkpoints that their program never finished
     open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
     continuous: set[str] = field(default_factory=set)  # files of a run whose changed pages are stored
-    depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.streams.resuming`
+    depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.runs.resuming`
 
     def encode(self) -> bytes:
         fields = {

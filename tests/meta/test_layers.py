@@ -41,6 +41,9 @@ LAYERS = {
         gossip
         replication
         transfers streams
+        leases
+        retention
+        runs
         shutdown maintenance guests alerts
         core
     """,

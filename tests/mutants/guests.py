@@ -68,7 +68,7 @@ GUEST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "retires the protected snapshots of a run that a guest has deleted",
-        "protocol/streams/deleting.py",
+        "protocol/retention/deleting.py",
         "ends_protections = not _is_by_guest(view, run.deletions)",
         "ends_protections = True",
         HISTORY,
@@ -76,7 +76,7 @@ GUEST_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "retires a deleted run before its 24 hours are over",
-        "protocol/streams/deleting.py",
+        "protocol/retention/deleting.py",
         "view.ctx.now_ms - run.at_ms >= KEPT_MS",
         "view.ctx.now_ms - run.at_ms >= KEPT_MS // 2",
         DELETED,

@@ -165,7 +165,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires a stream by one node's clock",
-        "protocol/streams/live_expiry.py",
+        "protocol/retention/live_expiry.py",
         "bool(_witnesses(view, deadline_ms) - {view.ctx.node})",
         "True",
         "-x tests/protocol/core/test_live_expiry.py",
@@ -173,7 +173,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires a stream without its peers' rows",
-        "protocol/streams/live_expiry.py",
+        "protocol/retention/live_expiry.py",
         " and view.is_up_to_date()",
         "",
         "-x tests/protocol/core/test_live_expiry.py",
@@ -181,7 +181,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires the stream of a writer that is alive",
-        "protocol/streams/live_expiry.py",
+        "protocol/retention/live_expiry.py",
         "if view.members.is_alive(writer) and",
         "if False and",
         "-x tests/protocol/core/test_live_expiry.py",
@@ -189,7 +189,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "expires a stream with a protected snapshot",
-        "protocol/streams/live_expiry.py",
+        "protocol/retention/live_expiry.py",
         " or has_protection(view, stream)",
         "",
         "-x tests/protocol/core/test_shrinking.py",
@@ -197,7 +197,7 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "lets archives displace a protected snapshot",
-        "protocol/streams/directory_retention.py",
+        "protocol/retention/directory_retention.py",
         " and not has_protection(view, called(snapshots[0].name))",
         "",
         "-x tests/protocol/core/test_shrinking.py",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import LOSING, Mutant
 
-HEALTH, TRACKING = "protocol/streams/run_health.py", "protocol/streams/run_tracking.py"
+HEALTH, TRACKING = "protocol/runs/health.py", "protocol/runs/tracking.py"
 RULES = "-x tests/protocol/core/test_run_health.py"
 
 RUN_HEALTH_MUTANTS: tuple[Mutant, ...] = (

@@ -43,7 +43,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "gives a live writer's run to a second one",
-        "protocol/streams/tenure.py",
+        "protocol/leases/tenure.py",
         "    if lease is None or lease.state != RUNNING:",
         "    if True:",
         E2E + "one_writer",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/streams/save_retention.py"
+_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/retention/save_retention.py"
 _TESTS = "tests/protocol/core/test_shares.py"
 _COPIES = "tests/protocol/core/test_share_copies.py"
 
@@ -108,7 +108,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "retires one directory of a checkpoint that its age keeps",
-        "protocol/streams/save_history.py",
+        "protocol/retention/save_history.py",
         "return save.epoch if step is None else (save.terms.job, step)",
         "return save.key",
         "tests/protocol/core/test_save_history.py",

@@ -28,7 +28,7 @@ SIMULATED_RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "lets a machine that is cut off outrank its successor's lease",
-        "protocol/streams/leases.py",
+        "protocol/streams/lease_record.py",
         "_last_stamp(ctx, run) + 1)",
         "_last_stamp(ctx, run) + 10**6 * TERM)",
         _SEEDS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mutant import CORRUPTING, LOSING, Mutant
 
-_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/streams/save_retention.py"
+_SAVES, _RETENTION = "protocol/shares/saves.py", "protocol/retention/save_retention.py"
 _SEEDS = "seeds shards"
 
 SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
@@ -51,7 +51,7 @@ SIMULATED_SHARE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "retires the best checkpoint after its trainer has started from zero",
-        "protocol/streams/save_history.py",
+        "protocol/retention/save_history.py",
         "cause = cause_between(before, after)",
         "cause = None",
         _SEEDS,

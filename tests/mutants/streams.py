@@ -5,7 +5,7 @@ from __future__ import annotations
 from mutant import CORRUPTING, LOSING, Mutant
 
 _WRITER, _PRUNING, _VIEW = (f"protocol/streams/{name}.py" for name in ("writer", "pruning", "view"))
-_ARCHIVE, _BACKUP_RULES = "node/backup/streams/archive.py", "protocol/streams/backup_retention.py"
+_ARCHIVE, _BACKUP_RULES = "node/backup/streams/archive.py", "protocol/retention/backup_retention.py"
 _SEEDS, _BACKUPS = "seeds streams", "tests/node/backup/test_stream_archive.py"
 _UPLINK = "tests/protocol/core/test_slow_uplink.py"
 
@@ -93,7 +93,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lets saves without copies displace those on an absent disk",
-        "protocol/streams/save_retention.py",
+        "protocol/retention/save_retention.py",
         "*once_durable, ",
         "",
         "-x tests/protocol/core/test_shares.py -k absent_disk",
@@ -109,7 +109,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lets a replaced node vote on a run that it has forgotten",
-        "protocol/streams/quorum.py",
+        "protocol/leases/quorum.py",
         "len(self.abstaining | silent)",
         "len(silent)",
         "-x tests/protocol/core/test_procedures.py -k replaced_node",
@@ -117,7 +117,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "expires old saves while it may lack their rows",
-        "protocol/streams/save_retention.py",
+        "protocol/retention/save_retention.py",
         " and view.is_up_to_date()",
         "",
         "-x tests/protocol/core/test_shares.py",
@@ -181,7 +181,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "lets a file that was copied in after an attempt beat the snapshot",
-        "protocol/streams/local_files.py",
+        "protocol/runs/local_files.py",
         " and attempt is not None and all(map(attempt.covers, local.writes))",
         "",
         "tests/node/watch/test_restore.py -k only_the_files_of_an_attempt",

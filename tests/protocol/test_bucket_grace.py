@@ -3,7 +3,7 @@
 from protocol.collector.buckets import SAVES_MAX, in_grace
 from protocol.collector.margins import KEPT_MS
 from protocol.composites import Position, index_name
-from protocol.streams.backup_retention import rank_steps
+from protocol.retention.backup_retention import rank_steps
 from protocol.streams.summary import Summary
 from protocol.values import NO_DIGEST, Record
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.streams.local_files import (
+from protocol.runs.local_files import (
     Attempt,
     Choice,
     Directory,

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from protocol.names import is_composite
-from protocol.streams.watch_retention import KEEP_LAST
+from protocol.retention.watch_retention import KEEP_LAST
 from simulations import run
 from simulations.checks.runs import EXTRA_MAX
 from simulations.workloads.fleets import generate_fleet
@@ -77,7 +77,7 @@ def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
 @pytest.mark.parametrize("keeps_starts", [True, False])
 def test_a_crash_loop_that_nothing_detects_leaves_the_good_save(keeps_starts: bool, monkeypatch) -> None:
     if not keeps_starts:
-        monkeypatch.setattr("protocol.streams.watch_retention.starts_in", lambda *_: [])
+        monkeypatch.setattr("protocol.retention.watch_retention.starts_in", lambda *_: [])
     monkeypatch.setattr("simulations.workloads.runs.SKIP_CHANCE", 0)
     world = scripted()
     world.runs.layout = Layout(False, 1, SAVE_BYTES)

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from protocol.composites import Numbers, needs_of
-from protocol.streams import keeping, pruning, regressions, save_retention, upkeep
-from protocol.streams.directory_retention import DirectoryPolicy
-from protocol.streams.live_retention import LivePolicy
-from protocol.streams.watch_retention import WatchPolicy
+from protocol.retention import keeping, regressions, save_retention, upkeep
+from protocol.retention.directory_retention import DirectoryPolicy
+from protocol.retention.live_retention import LivePolicy
+from protocol.retention.watch_retention import WatchPolicy
+from protocol.streams import pruning
 from protocol.values import Digest
 from simulations import Case
 from simulations.scenarios import build_case

@@ -13,9 +13,9 @@ from random import Random
 
 from protocol.events import VolumeMeasured
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
+from protocol.retention import save_retention
 from protocol.scope import GuestScope
 from protocol.shares.records import Share
-from protocol.streams import save_retention
 from protocol.streams.sharing import ShareWriter
 from protocol.streams.summary import Summary
 from protocol.values import Digest

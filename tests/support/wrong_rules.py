@@ -47,17 +47,17 @@ def _retires_at_the_end(rule: Any, some: Some) -> Any:
 RULES = {
     "protocol.streams.pruning.declaration": _retires_at_the_end,
     "protocol.streams.pruning.retire_foreign": _retires_epochs,
-    "protocol.streams.watch_retention.WatchPolicy.explain": _keeps_less,
-    "protocol.streams.watch_retention.last_saves": _keeps_less,
-    "protocol.streams.watch_retention.last_changes": _keeps_less,
-    "protocol.streams.watch_retention.hourly": _keeps_less,
-    "protocol.streams.watch_retention.last_complete": _keeps_less,
-    "protocol.streams.watch_retention.before_deletion": _keeps_less,
-    "protocol.streams.watch_retention.regressions_in": _keeps_less,
-    "protocol.streams.keeping.choose": _keeps_less,
-    "protocol.streams.upkeep.suspects_among": _keeps_less,
-    "protocol.streams.upkeep.abandoned": _abandons_history,
-    "protocol.streams.upkeep.surplus_among": _all_surplus,
+    "protocol.retention.watch_retention.WatchPolicy.explain": _keeps_less,
+    "protocol.retention.watch_retention.last_saves": _keeps_less,
+    "protocol.retention.watch_retention.last_changes": _keeps_less,
+    "protocol.retention.watch_retention.hourly": _keeps_less,
+    "protocol.retention.watch_retention.last_complete": _keeps_less,
+    "protocol.retention.watch_retention.before_deletion": _keeps_less,
+    "protocol.retention.watch_retention.regressions_in": _keeps_less,
+    "protocol.retention.keeping.choose": _keeps_less,
+    "protocol.retention.upkeep.suspects_among": _keeps_less,
+    "protocol.retention.upkeep.abandoned": _abandons_history,
+    "protocol.retention.upkeep.surplus_among": _all_surplus,
 }
 
 

@@ -18,8 +18,8 @@ from protocol.composites import is_index
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.holds import hold_of
 from protocol.names import called, is_composite
-from protocol.streams.backup_controls import known_controls, newest_controls, stream_or_run_of
-from protocol.streams.leases import LEASES
+from protocol.retention.backup_controls import known_controls, newest_controls, stream_or_run_of
+from protocol.streams.lease_record import LEASES
 from protocol.transfers.adoption import Availability
 from protocol.values import NO_DIGEST, Record, State
 from protocol.wire.fields import WireError

@@ -17,7 +17,7 @@ from node.ipc.errors import ApiError
 from node.streams.writer import ask_all
 from protocol.errors import Code, Reason
 from protocol.names import folder_name
-from protocol.streams import deleting, erasure
+from protocol.retention import deleting, erasure
 from protocol.values import NodeId, Record
 
 CONFIRM_SECONDS = 20.0  # for gossip to reach a node, and for that node to drop the versions

@@ -15,11 +15,13 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.composites import Position, is_index
 from protocol.errors import Code
 from protocol.holds import INPUT_LABEL, LABEL, Cause, Hold
+from protocol.retention import confirmation, save_rollback
+from protocol.retention.confirmation import HoldOutcome
+from protocol.retention.retired import reinstated
+from protocol.runs import input_holds
 from protocol.steps import step_of
-from protocol.streams import confirmation, holding, input_holds, save_rollback
-from protocol.streams.confirmation import HoldOutcome
+from protocol.streams import holding
 from protocol.streams.order import snapshots_of
-from protocol.streams.retired import reinstated
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Record
 

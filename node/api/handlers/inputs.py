@@ -15,9 +15,10 @@ from protocol.clock import stamp_ms
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
 from protocol.names import NAME_BYTES_MAX, is_folder
+from protocol.runs import inputs
+from protocol.runs.inputs import Input
 from protocol.shares.records import is_shared
-from protocol.streams import inputs, marks
-from protocol.streams.inputs import Input
+from protocol.streams import marks
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, stream_of
 from protocol.values import Record, State, text_in

@@ -26,8 +26,9 @@ from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
+from protocol.retention import deleting
 from protocol.shares.records import is_shared
-from protocol.streams import deleting, holding
+from protocol.streams import holding
 from protocol.streams.output import is_output
 from protocol.streams.pruning import delete_snapshot, is_active, retire_save
 from protocol.streams.summary import short_name

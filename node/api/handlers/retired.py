@@ -23,9 +23,10 @@ from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords
 from protocol.holds import Hold
 from protocol.names import INDEX_KIND
-from protocol.streams import erasure, holding
-from protocol.streams.backup_retention import rank_steps
-from protocol.streams.retired import Recoverable, is_retired, kept_ids, recoverable
+from protocol.retention import erasure
+from protocol.retention.backup_retention import rank_steps
+from protocol.retention.retired import Recoverable, is_retired, kept_ids, recoverable
+from protocol.streams import holding
 from protocol.streams.summary import short_name, stream_of
 from protocol.values import Digest, NodeId, Record
 

@@ -18,10 +18,10 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import PART_KIND, called, folder_name, is_composite, is_held
 from protocol.replication.pending import PendingReplication
+from protocol.runs.health import Protection
 from protocol.shares.saves import Save
 from protocol.streams.output import is_output
 from protocol.streams.pruning import is_active
-from protocol.streams.run_health import Protection
 from protocol.streams.summary import stream_of
 from protocol.values import Record
 

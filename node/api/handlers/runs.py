@@ -22,11 +22,11 @@ from node.streams.writer import StreamError
 from node.watch.terms import AttemptTerms, Choice
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
+from protocol.retention.watch_retention import Suspect, WatchPolicy
+from protocol.runs.health import last_deletion_ms, run_names
 from protocol.streams import order
-from protocol.streams.leases import LEASES, lease_of
-from protocol.streams.run_health import last_deletion_ms, run_names
+from protocol.streams.lease_record import LEASES, lease_of
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
-from protocol.streams.watch_retention import Suspect, WatchPolicy
 from protocol.values import Record, text_in
 from storage.snapshots.entries import path_problem
 

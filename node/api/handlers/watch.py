@@ -24,11 +24,11 @@ from protocol.composites import Position, is_index, needs_of, part_name, positio
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import called, is_composite
+from protocol.retention.watch_retention import KEEP_LAST
 from protocol.shares.records import InvalidShareError, is_shared
 from protocol.streams.order import snapshots_of
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary, short_name, stream_of
-from protocol.streams.watch_retention import KEEP_LAST
 from protocol.values import Record
 from storage.errors import StoreError
 

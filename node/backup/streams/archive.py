@@ -39,8 +39,8 @@ from node.backup.streams.targets import Readable, Target, Write
 from node.objectstore.values import BucketError, Info, InMemory, ObjectMissingError
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.holds import hold_of
-from protocol.streams import backup_controls
-from protocol.streams.backup_retention import Backup, Document, PartObject
+from protocol.retention import backup_controls
+from protocol.retention.backup_retention import Backup, Document, PartObject
 from protocol.values import Digest, Record
 
 MARKER_SECONDS = 900  # an older marker is void: its writer has died. This allows for ten minutes of clock error

@@ -15,10 +15,10 @@ from node.backup.streams.layout import Snapshot, folder_of, part_key
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import BucketError, Source
 from protocol.collector.buckets import SAVES_MAX
-from protocol.streams import backup_controls, backup_retention
-from protocol.streams.backup_retention import rank_steps
-from protocol.streams.erasure import is_erased
-from protocol.streams.save_retention import replaced_names
+from protocol.retention import backup_controls, backup_retention
+from protocol.retention.backup_retention import rank_steps
+from protocol.retention.erasure import is_erased
+from protocol.retention.save_retention import replaced_names
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
 

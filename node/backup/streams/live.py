@@ -36,17 +36,17 @@ from protocol.holds import held_snapshot
 from protocol.names import called
 from protocol.placement import backup
 from protocol.placement.backup import Due, Step
-from protocol.shares.records import is_shared
-from protocol.streams.backup_controls import (
+from protocol.retention.backup_controls import (
     held_documents,
     known_controls,
     leased_run,
     newest_controls,
     stream_described_by,
 )
-from protocol.streams.backup_retention import is_retired
-from protocol.streams.deleting import indexes_below
-from protocol.streams.leases import lease_of
+from protocol.retention.backup_retention import is_retired
+from protocol.retention.deleting import indexes_below
+from protocol.shares.records import is_shared
+from protocol.streams.lease_record import lease_of
 from protocol.streams.summary import Summary
 from protocol.streams.trash import deleted_stream
 from protocol.values import NodeId, Record, RecordKey

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 from node.backup.streams.archive import Inventory
 from protocol.composites import Numbers, needs_of, position_of, retirement_name
+from protocol.retention.backup_retention import Epochs, current_documents, numbers_of
 from protocol.streams import pruning
-from protocol.streams.backup_retention import Epochs, current_documents, numbers_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 

@@ -23,7 +23,7 @@ from node.backup.ssh_copy import Item, SshBackup
 from node.backup.streams.layout import CONTROLS, DELETING, PARTS, SNAPSHOTS
 from node.objectstore.values import ANYTHING, Info, Source
 from protocol.chunks import CHUNK_BYTES
-from protocol.streams.backup_retention import ORPHAN_SECONDS
+from protocol.retention.backup_retention import ORPHAN_SECONDS
 from protocol.values import NO_DIGEST, Record
 from storage.errors import BlobChangedError
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from node.run.checkpoint.contents import Contents
 from node.run.checkpoint.inventory import Checkpoint
+from protocol.retention.regressions import is_input, saved_with
+from protocol.runs.resuming import Descent, Saved, with_depths
 from protocol.steps import newest_of, series_key
-from protocol.streams.regressions import is_input, saved_with
-from protocol.streams.resuming import Descent, Saved, with_depths
 from storage.snapshots.index import CHECKPOINTS_MAX
 
 RANKED_MAX = 16  # each place takes a pass over the candidates; the rest follow by save time

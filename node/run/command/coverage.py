@@ -13,8 +13,8 @@ from pathlib import Path
 from node.ingest.checkpoints.names import may_be_save
 from node.run.checkpoint.inventory import NAMES_CHECKPOINTS, Scan
 from node.run.events import Events
+from protocol.retention.regressions import is_input
 from protocol.steps import step_of
-from protocol.streams.regressions import is_input
 from storage.portable.walk import ignore_error, walk
 
 EMPTY_SECONDS = 60.0  # between searches for saves elsewhere, while the run's directories are empty

@@ -20,7 +20,7 @@ from node.run.command.verification import Verification
 from node.run.events import Events
 from node.run.options import Options
 from protocol.errors import Code
-from protocol.streams.resuming import Descent, Saved, is_same_training, with_depths
+from protocol.runs.resuming import Descent, Saved, is_same_training, with_depths
 
 SCAN_SECONDS = 0.25  # between scans, at least
 FAILURE_SECONDS = 30.0  # after a scan that failed

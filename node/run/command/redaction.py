@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
-from protocol.streams.run_reports import COMMAND_BYTES_MAX, clipped
+from protocol.runs.reports import COMMAND_BYTES_MAX, clipped
 
 HIDDEN = "***"
 _NAME_ENDING = r"(?:token|secret|passw(?:or)?d|key|credentials?|auth)"

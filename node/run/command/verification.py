@@ -21,8 +21,8 @@ from node.run.command.supervisor import StopRequest
 from node.run.events import Events
 from node.run.options import ResumeOptions
 from protocol.errors import Code
+from protocol.runs.resuming import ANY_SERIES
 from protocol.steps import is_behind
-from protocol.streams.resuming import ANY_SERIES
 
 STOP_SECONDS = 30.0  # for a command to exit that did not resume
 
@@ -64,7 +64,7 @@ class Verification:
         self._verdict = _Verdict.PENDING
         self._is_declined = False  # and the agent knows it, so that it gives no warning
         self._first_save: Checkpoint | None = None
-        self.continued_series: list[str] = []  # see `protocol.streams.resuming.Descent`
+        self.continued_series: list[str] = []  # see `protocol.runs.resuming.Descent`
         self.stop: StopRequest | None = None  # set if the command must not go on
 
     @property

@@ -24,7 +24,7 @@ from node.watch.checkpoint_globs import matches
 from node.watch.exclusions import included_below
 from node.watch.save_names import is_report
 from protocol.errors import Code
-from protocol.streams.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
+from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS
 
 # No program resumes from these. Any other file may be a save in an unknown format.
 STATELESS_ENDINGS = (*SOURCE_ENDINGS, *SETTINGS_ENDINGS, ".md", ".html", ".pdf", ".png", ".jpg", ".svg", ".gif", ".mp4")

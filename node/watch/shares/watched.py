@@ -26,11 +26,11 @@ from node.watch.shares.registry import Shared, Shares
 from node.watch.shares.writing import ShareUpload, on_loop
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.holds import Cause
+from protocol.retention.watch_retention import KEEP_LAST
 from protocol.shares.records import Job, Proof, Share
 from protocol.steps import step_of
 from protocol.streams.sharing import RetiredSaveError, next_count, on_disk_text, slack_ms
 from protocol.streams.summary import owners_text, stream_of
-from protocol.streams.watch_retention import KEEP_LAST
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.errors import FileChangingError
 from storage.portable.shares import PARTIAL

@@ -25,7 +25,7 @@ from protocol.composites import is_index
 from protocol.effects import Inline
 from protocol.errors import Code
 from protocol.names import OWN_FOLDER, called, is_composite
-from protocol.streams.backup_controls import newest_controls
+from protocol.retention.backup_controls import newest_controls
 from protocol.values import NO_DIGEST, Digest, Record, State
 from storage.offline_disk import OfflineDisk
 from storage.portable.walk import ignore_error, walk

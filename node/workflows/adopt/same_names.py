@@ -9,7 +9,7 @@ from dataclasses import replace
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError
 from protocol.names import INDEX_KIND
-from protocol.streams.backup_controls import leased_run
+from protocol.retention.backup_controls import leased_run
 from protocol.streams.summary import stream_of
 from protocol.values import Record, text_in
 

@@ -18,9 +18,9 @@ from node.workflows.errors import row_code
 from protocol.composites import Numbers, is_index, needs_of, position_of, retired_epoch
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_composite
+from protocol.retention.backup_controls import newest_controls, stream_or_run_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.streams.backup_controls import newest_controls, stream_or_run_of
 from protocol.values import Record, RecordKey
 
 INCOMPLETE = Reason(Code.FILE_MISSING, "no snapshot of it is whole yet; also adopt the disks of its other holders")

@@ -11,10 +11,10 @@ from node.backup.streams.layout import PARTS, REMOVED, Snapshot, part_key
 from node.objectstore.values import Info
 from protocol.chunks import digest_of
 from protocol.composites import Meta, Numbers, Position, Retirement, index_name, part_name, position_of
+from protocol.retention import backup_retention
+from protocol.retention.backup_retention import ORPHAN_SECONDS, Epochs, numbers_of
 from protocol.shares.records import HOST_NUMBERS, Share, is_shared
 from protocol.shares.saves import Save
-from protocol.streams import backup_retention
-from protocol.streams.backup_retention import ORPHAN_SECONDS, Epochs, numbers_of
 from protocol.streams.view import Epoch
 from protocol.values import LANE, Record
 

@@ -24,7 +24,7 @@ from node.workflows.adopt.streams import StreamAdoption
 from node.workflows.adopt.submit import Delivery
 from protocol.chunks import digest_of
 from protocol.composites import Numbers, Position, Retirement, index_name, part_name, position_of, retirement_name
-from protocol.streams.backup_retention import surplus_documents, surplus_parts
+from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.streams.view import Epoch
 from protocol.values import Record
 

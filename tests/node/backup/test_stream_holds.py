@@ -12,9 +12,9 @@ from node.backup.streams.archive import StreamArchive
 from node.backup.streams.layout import CONTROL, CONTROLS, Snapshot, decode_control, encode_control, short_hash
 from protocol.errors import Code
 from protocol.holds import Cause, Hold
+from protocol.retention.backup_controls import result_documents
 from protocol.streams import holding
-from protocol.streams.backup_controls import result_documents
-from protocol.streams.leases import LEASES, Lease, Result
+from protocol.streams.lease_record import LEASES, Lease, Result
 from protocol.values import NO_DIGEST, Record
 from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, Memory, epochs, pruned, snapshot, stored
 

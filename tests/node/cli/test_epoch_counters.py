@@ -4,8 +4,8 @@ from node.run.hosts.plain_checkpoints import newest_in
 from node.run.hosts.save_steps import newest_step
 from node.run.hosts.trackers import later_than
 from protocol.holds import Cause
-from protocol.streams import save_rollback
-from protocol.streams.save_history import cause_between
+from protocol.retention import save_rollback
+from protocol.retention.save_history import cause_between
 from protocol.streams.save_order import has_advanced
 from storage.snapshots.listing import Listing
 from tests.protocol.core.test_shares import RUN, History

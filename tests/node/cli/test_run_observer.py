@@ -24,8 +24,8 @@ from node.run.options import Options, ResumeOptions
 from node.watch import read_probe
 from node.watch.update import Update
 from protocol.errors import Code
+from protocol.runs.resuming import is_same_training
 from protocol.steps import newest_of
-from protocol.streams.resuming import is_same_training
 from storage.snapshots.listing import Listing
 from tests.support.paths import ROOT
 

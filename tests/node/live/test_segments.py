@@ -22,7 +22,7 @@ from node.live.compaction import to_rewrite
 from node.live.lag import Lag
 from node.live.page_table import Layer
 from protocol.composites import Position, index_name
-from protocol.streams.live_retention import LivePolicy
+from protocol.retention.live_retention import LivePolicy
 from protocol.streams.view import Epoch
 from protocol.values import Record
 from storage.blobstore.blobs import InlineBlob

@@ -34,7 +34,7 @@ from node.transfer.jobs import State, TransferJob
 from node.transfer.upload_dir import opened
 from protocol.chunks import digest_of
 from protocol.composites import position_of
-from protocol.streams.backup_retention import surplus_documents, surplus_parts
+from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.values import Record
 from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support import imitations

@@ -11,9 +11,9 @@ from protocol.errors import NO_REASON
 from protocol.events import Declare
 from protocol.fleet import Fleet, Host, Routing
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
+from protocol.runs.health import Attempt, Protection, RunHealth
 from protocol.scope import Access, GuestScope
-from protocol.streams.leases import LEASES, Lease
-from protocol.streams.run_health import Attempt, Protection, RunHealth
+from protocol.streams.lease_record import LEASES, Lease
 from tests.support.cores import NOW, Bench, record
 
 

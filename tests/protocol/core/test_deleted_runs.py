@@ -7,7 +7,8 @@ from random import Random
 from protocol import events as e
 from protocol import messages as m
 from protocol.holds import Cause
-from protocol.streams import deleting, holding, order
+from protocol.retention import deleting
+from protocol.streams import holding, order
 from protocol.streams.trash import KEPT_MS, Deletion, line_deletion_name
 from tests.support.cores import record
 from tests.support.histories import STREAM, Run

@@ -10,14 +10,15 @@ from protocol.clock import HLC_MAX
 from protocol.composites import Position, Retirement, index_name, part_name, position_of, retirement_name
 from protocol.holds import Cause, Hold
 from protocol.names import called
-from protocol.streams import deleting, holding, order, pruning
+from protocol.retention import deleting
+from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
+from protocol.retention.reasons import reasons_for
+from protocol.retention.watch_retention import KEEP_LAST, WatchPolicy
+from protocol.streams import holding, order, pruning
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
-from protocol.streams.leases import LEASES, Lease, Result
+from protocol.streams.lease_record import LEASES, Lease, Result
 from protocol.streams.marks import DIRECTORY_MARK
-from protocol.streams.reasons import reasons_for
 from protocol.streams.trash import KEPT_MS
-from protocol.streams.watch_retention import KEEP_LAST, WatchPolicy
 from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
 from tests.support.cores import record, takes
 from tests.support.histories import SCOPE, STREAM, Run

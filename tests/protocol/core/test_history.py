@@ -9,13 +9,15 @@ from hypothesis import strategies as st
 from protocol.composites import Numbers, Position, Retirement, position_of, retirement_name
 from protocol.events import Declare
 from protocol.holds import HELD, Cause, Hold, hold_of
-from protocol.streams import holding, leases, making_space, order, pruning, upkeep
-from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
-from protocol.streams.leases import Lease
-from protocol.streams.reasons import reasons_for
-from protocol.streams.regressions import ONE_SAVE_NS, cause_between, saved_lower_step, saved_with
+from protocol.retention import making_space, upkeep
+from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
+from protocol.retention.reasons import reasons_for
+from protocol.retention.regressions import ONE_SAVE_NS, cause_between, saved_lower_step, saved_with
+from protocol.retention.watch_retention import KEEP_LAST, Suspect, WatchPolicy
+from protocol.streams import holding, order, pruning
+from protocol.streams import lease_record as leases
+from protocol.streams.lease_record import Lease
 from protocol.streams.summary import Summary
-from protocol.streams.watch_retention import KEEP_LAST, Suspect, WatchPolicy
 from protocol.streams.writer import EpochWriter
 from tests.protocol.core.test_streams import STREAM, Writing
 from tests.support.cores import digest, record

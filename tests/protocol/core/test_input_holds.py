@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from protocol.holds import INPUT_LABEL
 from protocol.replication.retirements import is_held_version
-from protocol.streams import holding, input_holds, inputs
-from protocol.streams.input_holds import SETTLED_MS, UNBEGUN_MS
-from protocol.streams.leases import LEASES, Lease
+from protocol.runs import input_holds, inputs
+from protocol.runs.input_holds import SETTLED_MS, UNBEGUN_MS
+from protocol.streams import holding
+from protocol.streams.lease_record import LEASES, Lease
 from protocol.values import Record
 from tests.support.cores import record
 from tests.support.histories import SCOPE, Run

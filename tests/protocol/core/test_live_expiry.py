@@ -7,7 +7,7 @@ from protocol import effects as f
 from protocol.composites import Position, index_name, part_name
 from protocol.fleet import Kind
 from protocol.gossip.anti_entropy import UP_TO_DATE_MS
-from protocol.streams.live_expiry import has_expired, state_time
+from protocol.retention.live_expiry import has_expired, state_time
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter
 from tests.support.cores import NOW, Bench, digest, fleet, only, private, record

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from protocol.composites import Position, Retirement, index_name, part_name, position_of, retirement_name
-from protocol.streams import deleting, output
+from protocol.retention import deleting
+from protocol.streams import output
 from protocol.streams.output import SESSION_BYTES_MAX, SESSIONS_MAX, Facts
 from protocol.values import Record
 from tests.support.cores import record, takes

@@ -5,7 +5,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.maintenance.eviction import ASK_MS
-from protocol.streams.leases import LEASES, Lease
+from protocol.streams.lease_record import LEASES, Lease
 from tests.protocol.core.test_eviction import FULL, confirms, questions, swept, unlinked
 from tests.protocol.core.test_held_copies import SIZE, add_large, alone, copied, finish_copy, hold, link
 from tests.protocol.core.test_streams import Writing

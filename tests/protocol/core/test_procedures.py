@@ -13,12 +13,15 @@ from protocol import messages as m
 from protocol.errors import Code
 from protocol.events import Declare
 from protocol.gossip.members import DIALLING_MS_MAX
+from protocol.leases import tenure
+from protocol.leases.procedures import await_listings, catch_up, catch_up_with_listings
+from protocol.leases.quorum import Quorum, register_vote
+from protocol.retention import confirmation
+from protocol.retention.confirmation import HoldOutcome
 from protocol.scope import SLOW_LISTING
 from protocol.sketch.cells import PREFIX_CELLS
-from protocol.streams import confirmation, holding, leases, tenure
-from protocol.streams.confirmation import HoldOutcome
-from protocol.streams.procedures import await_listings, catch_up, catch_up_with_listings
-from protocol.streams.quorum import Quorum, register_vote
+from protocol.streams import holding
+from protocol.streams import lease_record as leases
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
 from tests.protocol.core.test_guests import guest_bench

@@ -12,13 +12,14 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.holds import Cause
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
-from protocol.streams import holding, run_reports
-from protocol.streams.leases import LEASES, Lease
-from protocol.streams.run_fit import Capacity, Resource, shortages, space_for, with_copies
-from protocol.streams.run_health import RECENT_MS, STALL_MS_MIN, Protection, RunHealth, health_of, is_recent, run_names
-from protocol.streams.run_progress import UPLOADING, Checkpoint, Progress, progress_of
-from protocol.streams.run_reports import ATTEMPTS_MAX, Report, report_of, reports_of
-from protocol.streams.run_tracking import Tracker
+from protocol.runs import reports as run_reports
+from protocol.runs.fit import Capacity, Resource, shortages, space_for, with_copies
+from protocol.runs.health import RECENT_MS, STALL_MS_MIN, Protection, RunHealth, health_of, is_recent, run_names
+from protocol.runs.progress import UPLOADING, Checkpoint, Progress, progress_of
+from protocol.runs.reports import ATTEMPTS_MAX, Report, report_of, reports_of
+from protocol.runs.tracking import Tracker
+from protocol.streams import holding
+from protocol.streams.lease_record import LEASES, Lease
 from protocol.streams.trash import Deletion, line_deletion_name
 from protocol.values import NO_DIGEST, Record
 from protocol.wire.fields import META_BYTES_MAX

@@ -6,10 +6,11 @@ from protocol import messages as m
 from protocol.composites import Position, index_name
 from protocol.fleet import Host
 from protocol.holds import Cause
+from protocol.retention import save_retention, save_rollback
+from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
 from protocol.shares.records import Job, Share
-from protocol.streams import holding, save_order, save_retention, save_rollback
+from protocol.streams import holding, save_order
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
 from protocol.streams.sharing import ShareWriter
 from tests.protocol.core.test_shares import RUN, content, post
 from tests.support.cores import Bench, fleet, record

@@ -9,9 +9,9 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.retention.save_retention import LATE_SHARE_MS
 from protocol.shares.records import Job
 from protocol.streams.pruning import retire_save
-from protocol.streams.save_retention import LATE_SHARE_MS
 from protocol.streams.sharing import ShareWriter
 from tests.protocol.core.test_series import swept
 from tests.protocol.core.test_shares import JOB, STEP, History, content, post, second, share_of

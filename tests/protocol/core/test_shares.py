@@ -13,9 +13,10 @@ from protocol.composites import Numbers, Position, index_name, part_name
 from protocol.fleet import Host, Kind, Routing
 from protocol.placement.lanes import LaneCandidates, filter_of, in_filter
 from protocol.placement.ranking import PlacementCandidate, is_target, pool, targets
+from protocol.retention import save_retention
 from protocol.shares.records import HOST_NUMBERS, NO_PROOF, InvalidShareError, Job, Proof, Share
 from protocol.shares.saves import Save
-from protocol.streams import pruning, save_retention
+from protocol.streams import pruning
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, on_disk_text, series_key
 from protocol.wire.fields import as_meta
 from tests.support.cores import NOW, Bench, digest, fleet, holding, only, private, record, sent, store_of

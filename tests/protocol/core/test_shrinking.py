@@ -12,11 +12,11 @@ from protocol.fleet import Kind
 from protocol.names import folder_name
 from protocol.replication import protected_copies
 from protocol.replication.lineage import lineage_of
-from protocol.streams import keeping, shrinking
-from protocol.streams.directory_retention import DirectoryPolicy
+from protocol.retention import keeping, shrinking
+from protocol.retention.directory_retention import DirectoryPolicy
+from protocol.retention.live_expiry import has_expired
+from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.live_expiry import has_expired
-from protocol.streams.live_retention import HOUR_MS, LivePolicy
 from protocol.streams.writer import EpochWriter
 from tests.protocol.core.test_streams import Writing
 from tests.support.cores import Bench, fleet, holding, only, record

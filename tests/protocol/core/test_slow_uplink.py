@@ -11,8 +11,9 @@ from protocol.composites import Numbers, Retirement
 from protocol.errors import Code
 from protocol.replication.deletion import HEADROOM
 from protocol.replication.save_parts import SLOW_MS
+from protocol.retention import making_space, save_retention
 from protocol.shares.records import Share
-from protocol.streams import holding, making_space, save_retention
+from protocol.streams import holding
 from protocol.streams.sharing import ShareWriter
 from protocol.streams.summary import Summary
 from protocol.streams.upload_order import PATIENCE_MS, uploading

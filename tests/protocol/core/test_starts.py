@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.streams import holding, making_space
-from protocol.streams.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
+from protocol.retention import making_space
+from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
+from protocol.streams import holding
 from protocol.streams.summary import Summary
 from tests.protocol.core import test_guest_history, test_history, test_save_history
 from tests.support import histories

@@ -28,9 +28,9 @@ from protocol.holds import hold_of
 from protocol.names import held_path
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.replication.retirements import KEPT_MS
+from protocol.retention.backup_controls import is_committing, known_controls
 from protocol.streams import holding as hold_events
 from protocol.streams import pruning
-from protocol.streams.backup_controls import is_committing, known_controls
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from tests.protocol.core.test_eviction import confirms
 from tests.support.cores import (

@@ -6,9 +6,9 @@ import pytest
 
 from protocol.clock import COUNTER_BITS
 from protocol.fleet import Host
-from protocol.streams import leases
-from protocol.streams.leases import LEASES, Lease
-from protocol.streams.quorum import Quorum
+from protocol.leases.quorum import Quorum
+from protocol.streams import lease_record as leases
+from protocol.streams.lease_record import LEASES, Lease
 from tests.support.cores import NOW, Bench, fleet, record
 
 AN_HOUR_AHEAD = (NOW + 3_600_000) << COUNTER_BITS

@@ -13,10 +13,10 @@ from protocol.collector.buckets import SAVES_MAX, in_grace
 from protocol.collector.margins import KEPT_MS
 from protocol.composites import Numbers, needs_of, position_of
 from protocol.fleet import WATCH_KIND
+from protocol.retention.erasure import is_erased
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.steps import step_of
-from protocol.streams.erasure import is_erased
 from protocol.streams.output import is_output
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record

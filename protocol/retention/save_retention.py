@@ -18,13 +18,14 @@ from protocol.fleet import Kind
 from protocol.placement.lanes import in_filter
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
+from protocol.retention import making_space
+from protocol.retention.keeping import Kept, Rule
+from protocol.retention.save_history import SaveHistory, point_of, progress_of
+from protocol.retention.save_rollback import is_replaced
 from protocol.shares.saves import Save
-from protocol.streams import holding, making_space, upload_order
-from protocol.streams.keeping import Kept, Rule
+from protocol.streams import holding, upload_order
 from protocol.streams.pruning import GRACE_MS, retire_save
-from protocol.streams.save_history import SaveHistory, point_of, progress_of
 from protocol.streams.save_order import by_series, is_run, run_of, series_name
-from protocol.streams.save_rollback import is_replaced
 from protocol.streams.skipping import SKIPPED
 from protocol.streams.view import StreamView
 from protocol.values import Record

@@ -14,13 +14,14 @@ from dataclasses import dataclass
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import CatchUp, Declare
 from protocol.fleet import WATCH_KIND
+from protocol.leases.procedures import Procedure, Timer, await_listings, catch_up, catch_up_with_listings, declare
+from protocol.leases.quorum import Quorum
 from protocol.names import RESERVED_KIND
 from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
 from protocol.scope import SLOW_LISTING
-from protocol.streams import holding, leases, order
-from protocol.streams.leases import Lease
-from protocol.streams.procedures import Procedure, Timer, await_listings, catch_up, catch_up_with_listings, declare
-from protocol.streams.quorum import Quorum
+from protocol.streams import holding, order
+from protocol.streams import lease_record as leases
+from protocol.streams.lease_record import Lease
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
 

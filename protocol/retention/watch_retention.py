@@ -14,11 +14,12 @@ from protocol.clock import stamp_ms
 from protocol.composites import Position, position_of
 from protocol.events import Declare
 from protocol.holds import Cause, Hold
-from protocol.streams import holding, keeping, order
-from protocol.streams.keeping import HOUR_MS, Authorship, Kept, Point, Protected, Rule
-from protocol.streams.regressions import regressions_in
-from protocol.streams.starts import starts_in
-from protocol.streams.summary import Summary
+from protocol.retention import keeping
+from protocol.retention.keeping import HOUR_MS, Authorship, Kept, Point, Protected, Rule
+from protocol.retention.regressions import regressions_in
+from protocol.retention.starts import starts_in
+from protocol.streams import holding, order
+from protocol.streams.summary import Summary, progress_of
 from protocol.streams.view import StreamView
 from protocol.values import Record
 
@@ -212,14 +213,6 @@ def content_of(index: Record) -> Hashable:
     if summary.checkpoint:
         return summary.line, summary.save
     return summary.line, summary.save, _change_of(index)
-
-
-def progress_of(index: Record) -> tuple[int, ...]:
-    """Rank a snapshot by its step, or else by its saves since the training began. Without a checkpoint, by its size."""
-    summary = Summary.of(index)
-    if not summary.checkpoint:
-        return 0, summary.size
-    return 1, summary.step, summary.trained or summary.save
 
 
 def _change_of(index: Record) -> Hashable:

@@ -12,14 +12,15 @@ from itertools import pairwise
 from protocol.clock import stamp_ms
 from protocol.events import Declare
 from protocol.holds import Cause, Hold
+from protocol.retention import keeping
+from protocol.retention.keeping import Authorship, Kept, Point, Protected, Rule
+from protocol.retention.starts import starts_in
+from protocol.retention.watch_retention import wants_age_rule
 from protocol.shares.saves import Save
 from protocol.steps import is_behind, series_key, step_of
-from protocol.streams import holding, keeping
-from protocol.streams.keeping import Authorship, Kept, Point, Protected, Rule
+from protocol.streams import holding
 from protocol.streams.save_order import by_series, run_of
-from protocol.streams.starts import starts_in
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import wants_age_rule
 from protocol.values import Record
 
 

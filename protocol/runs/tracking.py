@@ -7,10 +7,10 @@ from dataclasses import replace
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.run_states import RUNNING
+from protocol.runs import reports as run_reports
+from protocol.runs.progress import MOVING, Progress
+from protocol.runs.reports import POINTS_BYTES_MAX, Point, Report
 from protocol.steps import step_of
-from protocol.streams import run_reports
-from protocol.streams.run_progress import MOVING, Progress
-from protocol.streams.run_reports import POINTS_BYTES_MAX, Point, Report
 
 BEHIND_MS = 5_000  # a shorter wait for copies is not reported; a growing log nearly always has one
 BLOCKED_MS = 10_000  # an obstacle must last this long, because a full holder first deletes old history

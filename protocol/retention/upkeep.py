@@ -8,10 +8,10 @@ from itertools import takewhile
 from protocol.composites import Position, position_of
 from protocol.events import Declare
 from protocol.holds import Cause
+from protocol.retention.watch_retention import Suspect, WatchPolicy
 from protocol.streams import holding, order, pruning
-from protocol.streams.summary import Summary
+from protocol.streams.summary import Summary, progress_of
 from protocol.streams.view import Epoch, StreamView
-from protocol.streams.watch_retention import Suspect, WatchPolicy, progress_of
 from protocol.values import Record
 
 

@@ -10,8 +10,9 @@ from protocol.holds import Cause
 from protocol.names import called, folder_name, is_composite
 from protocol.replication.protected_copies import USED, halvings, until_ms
 from protocol.replication.removals import standing
-from protocol.streams import holding, keeping, marks
-from protocol.streams.keeping import Point, Protected
+from protocol.retention import keeping
+from protocol.retention.keeping import Point, Protected
+from protocol.streams import holding, marks
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record, RecordKey, number_in, text_in
 

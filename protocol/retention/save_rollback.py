@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from protocol.events import Declare
 from protocol.holds import Cause
+from protocol.retention.save_history import checkpoint_of, path_of, step_in
 from protocol.shares.saves import Save
 from protocol.steps import is_same_step, series_key
 from protocol.streams import holding, order, save_order
-from protocol.streams.save_history import checkpoint_of, path_of, step_in
 from protocol.streams.save_order import ROLLBACK_SAVES_MAX, Rollback
 from protocol.streams.summary import Summary
 from protocol.streams.view import StreamView

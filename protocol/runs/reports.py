@@ -15,7 +15,7 @@ from protocol.composites import Meta
 from protocol.context import Context
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
-from protocol.streams.leases import LEASES
+from protocol.streams.lease_record import LEASES
 from protocol.values import NodeId, Record, State, number_in, text_in
 
 ATTEMPT = "/attempt-"

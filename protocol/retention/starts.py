@@ -10,8 +10,8 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise
 
+from protocol.retention.keeping import Point, Start
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.keeping import Point, Start
 from protocol.streams.view import StreamView
 from protocol.values import Record
 

@@ -12,13 +12,13 @@ from protocol.gossip.removed_nodes import revoked_name
 from protocol.holds import Cause, explanation
 from protocol.names import called
 from protocol.run_states import FINISHED, INTERRUPTED, RUNNING, UNSAFE
+from protocol.runs.progress import MOVING, Checkpoint, IsDurable, Progress, progress_of, why_waiting
+from protocol.runs.reports import Point, Report, clipped, reports_of
+from protocol.runs.tracking import BEHIND_MS
 from protocol.shares.records import is_shared
 from protocol.steps import is_behind, step_of
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.leases import LEASES, Lease, current_lease
-from protocol.streams.run_progress import MOVING, Checkpoint, IsDurable, Progress, progress_of, why_waiting
-from protocol.streams.run_reports import Point, Report, clipped, reports_of
-from protocol.streams.run_tracking import BEHIND_MS
+from protocol.streams.lease_record import LEASES, Lease, current_lease
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import NodeId

@@ -77,7 +77,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """A snapshot that an attempt started from; see `protocol.streams.starts`."""
+    """A snapshot that an attempt started from; see `protocol.retention.starts`."""
 
     point: Point
     until_ms: int

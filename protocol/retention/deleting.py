@@ -18,8 +18,9 @@ from protocol.events import Declare, Inherit
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite
 from protocol.replication.rotation import RESUME_POINTS, Rotation
+from protocol.retention import erasure
 from protocol.shares.records import is_shared
-from protocol.streams import erasure, holding, pruning
+from protocol.streams import holding, pruning
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary
 from protocol.streams.trash import KEPT_MS, Deletion, deletion_name

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from protocol.retention.keeping import Kept, Rule
+from protocol.retention.watch_retention import WatchPolicy
 from protocol.streams import order
-from protocol.streams.keeping import Kept, Rule
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
-from protocol.streams.watch_retention import WatchPolicy
 from protocol.values import RecordKey
 
 

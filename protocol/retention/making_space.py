@@ -11,8 +11,9 @@ from protocol.messages import OVER_QUOTA
 from protocol.names import called
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
-from protocol.streams import upload_order, watch_retention
-from protocol.streams.keeping import Kept, Rule
+from protocol.retention import watch_retention
+from protocol.retention.keeping import Kept, Rule
+from protocol.streams import upload_order
 from protocol.streams.view import StreamView
 from protocol.streams.writer import EpochWriter, KeepPolicy
 from protocol.values import Digest, NodeId, Record

@@ -8,9 +8,9 @@ from itertools import chain, pairwise
 
 from protocol.clock import age_ms
 from protocol.names import called
+from protocol.retention.shrinking import has_protection
 from protocol.streams import marks
 from protocol.streams.directory_conflicts import copied_at, copied_from, is_foreign, lacks_copy, writer_of
-from protocol.streams.shrinking import has_protection
 from protocol.streams.view import StreamView
 from protocol.values import Record, text_in
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator
 from typing import Protocol, TypeVar
 
 from protocol.events import CatchUp, Declare
-from protocol.streams.quorum import Quorum
+from protocol.leases.quorum import Quorum
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 

@@ -7,8 +7,8 @@ from enum import Enum, auto
 
 from protocol.events import CatchUp
 from protocol.holds import Hold
+from protocol.leases.procedures import Procedure, Timer, catch_up, declare
 from protocol.streams import holding
-from protocol.streams.procedures import Procedure, Timer, catch_up, declare
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 

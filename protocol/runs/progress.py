@@ -9,9 +9,10 @@ from zlib import crc32
 from protocol.clock import stamp_ms
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.replication.pending import PendingReplication
+from protocol.retention import save_rollback
 from protocol.shares.saves import Save
 from protocol.steps import step_of
-from protocol.streams import order, save_rollback
+from protocol.streams import order
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record

@@ -15,7 +15,7 @@ from protocol.composites import Position, is_index, position_of
 from protocol.context import Context
 from protocol.events import Declare
 from protocol.names import called, folder_name, is_composite
-from protocol.streams.leases import LEASES
+from protocol.streams.lease_record import LEASES
 from protocol.streams.view import StreamView
 from protocol.values import Record, State, text_in
 

@@ -10,10 +10,12 @@ from protocol.clock import age_ms
 from protocol.composites import is_index
 from protocol.events import Declare
 from protocol.holds import HELD, HOLDS_MAX, INPUT_LABEL, Hold, hold_of, version_hold
+from protocol.leases.quorum import Quorum
+from protocol.retention import deleting
 from protocol.run_states import FINISHED, RUNNING
-from protocol.streams import deleting, holding, inputs
-from protocol.streams.leases import LEASES, current_lease
-from protocol.streams.quorum import Quorum
+from protocol.runs import inputs
+from protocol.streams import holding
+from protocol.streams.lease_record import LEASES, current_lease
 from protocol.streams.summary import stream_of
 from protocol.streams.view import StreamView
 from protocol.values import Record

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from protocol.composites import Retirement, is_index, needs_of, position_of, retirement_name
 from protocol.events import Declare
 from protocol.names import called
+from protocol.retention.erasure import is_erased
+from protocol.retention.save_history import checkpoint_of
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
-from protocol.streams.erasure import is_erased
-from protocol.streams.save_history import checkpoint_of
 from protocol.streams.summary import Summary, snapshot_id
 from protocol.streams.view import StreamView
 from protocol.values import Record

@@ -10,8 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from protocol.retention.regressions import RESUMABLE, is_input
 from protocol.steps import heads_of, is_behind, is_called_latest, is_setting, series_key, step_of
-from protocol.streams.regressions import RESUMABLE, is_input
 
 ANY_SERIES = "/"  # no series has this key
 ROUNDING_NS = 2 * 10**9  # a restore to another file system may round a time down by this much

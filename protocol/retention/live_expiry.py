@@ -10,10 +10,10 @@ from protocol.clock import written_ms
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.names import called
+from protocol.retention.shrinking import has_protection
 from protocol.scope import is_guest
 from protocol.streams.marks import is_paged
 from protocol.streams.pruning import GRACE_MS
-from protocol.streams.shrinking import has_protection
 from protocol.streams.view import StreamView
 from protocol.values import NodeId, Record
 
