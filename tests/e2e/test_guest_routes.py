@@ -215,6 +215,7 @@ BULK_ROUTES: dict[str, dict[str, tuple[int, int]]] = {
     "_DIFFERENCE": {DIFFERENCE.format("{digest}", "{model}"): SCOPED, DIFFERENCE.format("{model}", "{digest}"): SCOPED},
     "_RELAY": {"POST /v1/relay/{digest}": SCOPED, "POST /v1/relay/{digest}/done": SCOPED},
     "_PUSH": {"POST /v1/push/1": (411, 411)},  # without a body; the test of uploads sends one
+    "_REMAINS": {"GET /v1/remains/{digest}?from=0": CLOSED},
     "GUESS_PATH": {"POST /v1/guess": CLOSED},
     "FORWARDED_PATH": {"POST /v1/guess/forwarded": CLOSED},
     "MIRROR_PATH": {"POST /v1/mirror": CLOSED},

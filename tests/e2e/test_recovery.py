@@ -245,7 +245,8 @@ def test_a_database_with_a_damaged_segment_returns_while_its_pages_survive(tmp_p
             assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
             database.execute("INSERT INTO games VALUES (randomblob(9000))")
             assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
-            until(lambda: (home / replica).exists() and games_in(home / replica) == 2)
+            until(lambda: (home / replica).exists() and (home / replica).stat().st_size > 1 << 20)  # it begins empty
+            until(lambda: games_in(home / replica) == 2)
             fleet.kill("home")
         root = copy_plainly(home, tmp_path / "root")
     shutil.rmtree(root / ".spore/links", ignore_errors=True)
