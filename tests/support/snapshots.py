@@ -102,5 +102,6 @@ class Watched:
         with (
             patch.multiple(Source, blocks=blocks, remains=remains),
             patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
+            patch.object(workflow, "kept_snapshots", return_value=rows[::-1]),
         ):
             return restore(self.top.parent, "run", target, warn=self.warnings.append, **options)

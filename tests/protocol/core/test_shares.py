@@ -263,7 +263,7 @@ def test_a_job_on_slower_clocks_replaces_the_saves_of_the_previous_one(ahead_ms,
         for node in ("gamma", "delta"):
             bench.receipt(node, index)
     assert [save.name[-1] for save in bench.core.streams.saves_below(RUN)] == ["4", "3", "2", "1"]
-    assert history.pruned() == ["step-4"]
+    assert history.pruned() == ["step-4", "step-1"]  # the job started from step 1
 
 
 def test_a_name_means_its_last_save_although_an_earlier_one_has_a_later_timestamp():

@@ -28,7 +28,7 @@ def test_a_term_outranks_the_one_that_a_node_with_a_fast_clock_has_announced():
 
 def quorum(present, absent=()):
     members = Bench().boot().connect("beta", "gamma", "delta").core.members
-    return Quorum(members, frozenset(("beta", "gamma", "delta")), frozenset(absent), present)
+    return Quorum(members, frozenset(("beta", "gamma", "delta")), frozenset(absent), present, frozenset())
 
 
 def test_peers_that_seem_alive_and_do_not_answer_are_no_majority():
