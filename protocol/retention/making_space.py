@@ -14,6 +14,7 @@ from protocol.replication.save_parts import is_save_part
 from protocol.retention import watch_retention
 from protocol.retention.keeping import Kept, Rule
 from protocol.streams import upload_order
+from protocol.streams.summary import progress_of
 from protocol.streams.view import StreamView
 from protocol.streams.writer import EpochWriter, KeepPolicy
 from protocol.values import Digest, NodeId, Record
@@ -88,7 +89,7 @@ def sacrifice_for(
     kept: Sequence[Kept],
     shortage: Shortage,
     content_of: Callable[[Record], Hashable] = watch_retention.content_of,
-    progress_of: Callable[[Record], tuple[int, ...]] = watch_retention.progress_of,
+    progress_of: Callable[[Record], tuple[int, ...]] = progress_of,
 ) -> Sacrifice | None:
     """Return the least valuable history whose retirement frees some of the missing space, or None if there is none.
 
