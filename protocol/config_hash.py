@@ -18,6 +18,7 @@ _LATER_OF_KINDS: Mapping[str, object] = {
     "send_to": (),
     "rows": None,
     "expire_newest": False,
+    "keep_wal": False,
 }
 _LATER_OF_ROUTING: Mapping[str, object] = {
     "snapshot_host": None,

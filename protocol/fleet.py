@@ -174,6 +174,7 @@ class Kind:
     send_to: tuple[str, ...] = ()  # targets that receive each artifact of this kind
     rows: str | None = None  # the `table.column` by which rows of its databases are looked up
     expire_newest: bool = False  # whether expiry also deletes the newest checkpoint of a series
+    keep_wal: bool = False  # whether the agent keeps an idle connection to its databases in WAL mode
 
     @property
     def newest_kept(self) -> int:

@@ -16,9 +16,11 @@ from functools import partial
 from typing import TypeVar
 
 from node.ingest.log_source import LogSource
+from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import InUseElsewhereError
-from node.ingest.sqlite.snapshot import SnapshotStoppedError, SourceBusyError
+from node.ingest.sqlite.snapshot import SnapshotStoppedError, SourceBusyError, close_between_copies
 from node.ingest.sqlite.source import DatabaseSource
+from node.ingest.sqlite.wal import open_file
 from node.live import marks
 from node.live.capture import Snapshot
 from node.live.lag import Lag
@@ -119,6 +121,7 @@ class Follower:
         self.lag = Lag(now)
         self.log = LogState()
         self.whole = WholeVersions(whole_bytes_max)
+        self.connection = IdleConnection()
         self._resets = ResetGuard(self._context, name, path)
         self._pruner = Pruner(self._context, name, self._resets)
 
@@ -136,6 +139,12 @@ class Follower:
 
     async def _in_thread(self, threads: Executor, work: Callable[..., T], *arguments: object) -> T:
         return await self._context.loop.run_in_executor(threads, partial(work, *arguments))
+
+    @property
+    def keep_wal(self) -> bool:
+        """Whether the file's kind has that setting."""
+        kind = self._context.fleet.kind_of(self.name)
+        return kind is not None and kind.keep_wal
 
     # --- requests ---
 
@@ -188,6 +197,7 @@ class Follower:
                 await self._handling_failure(self._maintain)
                 await self._sleep(began)
             await self._end_epoch()
+            await asyncio.to_thread(self.connection.close)
         finally:
             self.has_ended = True
             self.requests.attempt_ended.set()
@@ -286,6 +296,9 @@ class Follower:
             self.pacing.changed_at = began
             self.lag.changed()
             self._update_is_large(source.size)
+            is_unwanted = self.connection.is_open and not self.keep_wal
+            if not self.is_log and (tracker.needs_scan or is_unwanted):
+                await self._in_thread(self._shared.quick, self._update_connection)
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
                 # The snapshot's records need space in the agent's own WAL.
                 await self._context.ingestor.wait_for_space()
@@ -301,6 +314,16 @@ class Follower:
             self.pacing.adapt_to_wal(source.wal.total_frames - frames_before)
         else:
             self.pacing.poll_seconds = self._batch_seconds()
+
+    def _update_connection(self) -> None:
+        """Apply `keep_wal` before a scan, so that no further one is needed. A shared root is never locked. Blocks."""
+        path = (self._context.store.root / self.path).resolve()
+        is_wanted = self.keep_wal and not self._context.ingestor.databases.hosts.is_shared(path)
+        fd = open_file(f"{path}")
+        try:
+            self.connection.update(fd, f"{path}", is_wanted)
+        finally:
+            close_between_copies(fd, os.fstat(fd))
 
     def _scan_log_if_due(self, source: LogSource, now: float) -> None:
         """Force a full scan of a log that may have been edited in the middle, which a poll cannot see.
@@ -449,9 +472,9 @@ class Follower:
         if self._has_warned_of_locks:
             return
         self._has_warned_of_locks = True
-        why = "commits too fast for its journals to be followed, so its copies will block its writer"
+        why = "commits too fast for its logs to be followed, so its copies will block its writer"
         self._context.report_from_thread(
-            Report("warning", "writer_blocked", f"{self.path} {why}; use `PRAGMA journal_mode=WAL`")
+            Report("warning", "writer_blocked", f"{self.path} {why}; `spore doctor` has advice")
         )
 
     async def _snapshot(self, tracker: Tracker, began: float, is_requested: bool, may_retry: bool = True) -> None:

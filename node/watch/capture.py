@@ -122,6 +122,7 @@ class Capture:
                 self._access.check(fd, status)
                 database = Database(folder_fd, path, status, database_stamp)
                 if self.databases.is_live(fd, database):
+                    self.databases.update_connection(fd, database, self.settings.keep_wal)
                     return self._read_database(database, is_paced=bool(database_stamp) or not is_checked)
                 return self._read_file(fd, path, status, is_checked)
             finally:

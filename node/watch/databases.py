@@ -1,7 +1,7 @@
 """Captures the SQLite databases of a watched directory, with the reader that follows those below the root.
 
 An entry needs the hash of the whole file at one commit. The reader therefore keeps a private copy up to date, from
-which `deltas` stores the changed pages. No lock is ever taken, and SQLite never opens the user's files.
+which `deltas` stores the changed pages. Without `keep_wal`, the user's files are never locked.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from blake3 import blake3
 from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks
 from node.ingest.sqlite.header import HEADER_BYTES, stated_bytes
+from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
 from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError
@@ -50,7 +51,7 @@ COPIED_BYTES_MAX = 64 << 20  # a larger one gets no private copy for that expect
 COPIES_MAX = 32  # databases that have a private copy on the agent's disk
 HASHES_MAX = 256  # databases whose page hashes are in memory
 SEEN_MAX = 10_000  # closed databases whose first size and mtime are remembered
-NO_PAUSE = "it can be copied only while its writer pauses; `PRAGMA journal_mode=WAL` on a local disk avoids that"
+NO_PAUSE = "it can be copied only while its writer pauses; `spore doctor` has advice"
 
 
 class NoPauseError(SnapshotError):
@@ -114,6 +115,7 @@ class Databases:
         self._hashes: dict[str, list[Hashes]] = {}  # of the listed entry, and of one that may have replaced it
         self._first_seen: dict[str, tuple[int, int]] = {}  # the size and mtime
         self._failures: dict[str, _Failure] = {}
+        self.connections: dict[str, IdleConnection] = {}  # of each live database
 
     def is_live(self, fd: int, database: Database) -> bool:
         """Whether a file is a SQLite database that must be copied at a commit by `store`, and not as a plain file.
@@ -143,6 +145,13 @@ class Databases:
         is_recent = time.time() - status.st_mtime < RECENT_SECONDS
         return has_changed or (is_recent and WHOLE_BYTES_MAX < status.st_size <= COPIED_BYTES_MAX)
 
+    def update_connection(self, fd: int, database: Database, keep_wal: bool) -> None:
+        """Apply `keep_wal` to a live database, unless it is another user's or other hosts may see it."""
+        is_own = self._access.user in (0, database.status.st_uid)
+        is_wanted = keep_wal and is_own and network_file_system(Path(self._access.root, database.path)) is None
+        path = f"/proc/self/fd/{database.folder_fd}/{os.path.basename(database.path)}"  # follows no symlink
+        self.connections.setdefault(database.path, IdleConnection()).update(fd, path, is_wanted and locks.AVAILABLE)
+
     def store(self, database: Database, old: Entry | None, urgent: bool, stop: Callable[[], bool]) -> Entry:
         """Store the newest commit, reusing the parts of the entry `old`. Raises SnapshotError, OSError, StoreError.
 
@@ -171,7 +180,9 @@ class Databases:
             self._copies[path].source.gap = True
 
     def keep_only(self, paths: Collection[str]) -> None:
-        """Free the private copies of all other databases, and forget their failures."""
+        """Free the private copies and the idle connections of all other databases, and forget their failures."""
+        for path in self.connections.keys() - paths:
+            self.connections.pop(path).close()
         self._copies = {path: copy for path, copy in self._copies.items() if path in paths}
         self._failures = {path: failure for path, failure in self._failures.items() if path in paths}
 

@@ -21,3 +21,4 @@ class Settings:
     is_supervised: bool = False  # `spore run` is running a command in the directory, and records unclosed files
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
     is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs
+    keep_wal: bool = False  # of the kind `watch`

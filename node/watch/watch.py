@@ -43,7 +43,7 @@ from node.watch.update import Update
 from node.watch.updater import Updater
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
-from protocol.fleet import Routing
+from protocol.fleet import WATCH_KIND, Routing
 from protocol.runs.resuming import Descent, Saved
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of
@@ -236,6 +236,7 @@ class Watch:
             updater = await self._load(notifications)
             with closing(self._probe):
                 await self._loop(updater)
+            await in_thread(partial(updater.snapshotter.capture.databases.keep_only, ()))
         except Exception:
             self.trouble = FAILED
             raise
@@ -371,6 +372,7 @@ class Watch:
         """
         has_ended = any(request.has_writer_ended for request in requests)
         has_succeeded = any(request.has_writer_succeeded for request in requests)
+        kind = self._context.fleet.kind(WATCH_KIND)
         return Settings(
             settle_seconds=0.0 if has_ended else routing.settle_seconds,
             live_seconds=routing.snapshot_seconds_min,
@@ -381,6 +383,7 @@ class Watch:
             is_attempt=self.registration.is_attempt,
             is_supervised=self.registration.is_attempt and not has_ended,
             checkpoint_globs=tuple(self.registration.checkpoint_globs),
+            keep_wal=kind is not None and kind.keep_wal,
         )
 
     async def _scan_and_commit(self, updater: Updater, settings: Settings, is_full: bool, began: float) -> Update:

@@ -247,7 +247,8 @@ HOSTS_FILES = {
 
 def test_an_unchanged_hosts_file_has_the_same_config_hash_in_both_versions(released_code: Path, tmp_path: Path) -> None:
     """Nodes with different config hashes evict nothing, so a half-upgraded cluster would fill its disks."""
-    files = [ROOT / "distributed_hosts.yaml"]
+    files = [tmp_path / "released-example.yaml"]
+    files[0].write_text((ROOT / "distributed_hosts.yaml").read_text().replace(", keep_wal: true", ""))
     for name, content in HOSTS_FILES.items():
         files.append(tmp_path / f"{name}.yaml")
         files[-1].write_text(json.dumps(content))  # JSON is valid YAML

@@ -225,6 +225,10 @@ class SnapshotScheduler:
                 reasons[self._name(database)] = database.failures.reason
         return reasons | self._ingestor.live.troubles(path)
 
+    def paths(self) -> dict[str, str]:
+        """Return the path of each known database, by artifact name."""
+        return {self._name(database): database.path for database in self._databases.values()}
+
     def lags(self) -> dict[str, float]:
         """Return, by artifact name, how long ago a change was reported that this host has yet to copy whole.
 

@@ -50,20 +50,22 @@ class RootHosts:
             return history[0].origin
         return self.members()[0]
 
+    def is_shared(self, source: Path) -> bool:
+        """Whether other hosts may see a database."""
+        group = self._ingestor.fleet().nfs_members(self._ingestor.node)
+        return bool(self._ingestor.blobstore.store.shared or group or network_file_system(source))
+
     def may_open(self, source: Path) -> bool:
         """Whether this host may read a database while it is in use, which requires that no other host writes it.
 
         That holds on a local root. On a shared one it holds for the configured `snapshot_host` or, if there is none,
         for the host on which a process has the database open.
         """
-        fleet = self._ingestor.fleet()
-        node = self._ingestor.node
-        is_shared = self._ingestor.blobstore.store.shared or fleet.nfs_members(node) or network_file_system(source)
-        if not is_shared:
+        if not self.is_shared(source):
             return True
         configured = self._snapshot_host()
         if configured is not None:
-            return configured == node
+            return configured == self._ingestor.node
         return opened_here(source)
 
 

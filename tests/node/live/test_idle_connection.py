@@ -1,0 +1,161 @@
+"""Tests `keep_wal` with a worker that reconnects for each statement, and never waits for a lock."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.ingest.pages import Outcome
+from node.ingest.sqlite import idle_connection, locks
+from node.ingest.sqlite.idle_connection import IdleConnection
+from node.ingest.sqlite.source import DatabaseSource
+from tests.node.live.test_database_source import CREATE, PLAY, fill
+from tests.support.agents import GENEROUS_SECONDS
+from tests.support.live_files import Program, Replicator, program
+
+COUNT = "SELECT count(*) FROM games"
+ROWS = 300
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + GENEROUS_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def is_locked(path: Path, lock: locks.LockRange) -> bool:
+    with path.open("rb") as file:
+        return locks.is_known_locked(file.fileno(), lock)
+
+
+def rows_in_main_file(path: Path) -> int:
+    with closing(sqlite3.connect(f"file://{path}?immutable=1", uri=True)) as database:
+        try:
+            return database.execute(COUNT).fetchone()[0]
+        except sqlite3.DatabaseError:  # during a checkpoint
+            return -1
+
+
+class Bench:
+    def __init__(self, worker: Program) -> None:
+        self.worker = worker
+        self.path = worker.path
+        self.wal = Path(f"{self.path}-wal")
+        self.index = Path(f"{self.path}-shm")
+        self.connection = IdleConnection()
+        self.run(f"PRAGMA journal_mode=WAL; {CREATE}; {fill(ROWS)}")
+
+    def run(self, sql: str) -> list:
+        rows = self.worker.run(sql)
+        self.worker.run("close")
+        return rows
+
+    def update(self, is_wanted: bool = True) -> None:
+        with self.path.open("rb") as file:
+            self.connection.update(file.fileno(), str(self.path), is_wanted)
+
+    def keep_one_game(self) -> None:
+        self.update()
+        self.run(PLAY)
+        until(lambda: is_locked(self.index, locks.CONNECTED))
+
+    def wait_for_end(self) -> None:
+        until(lambda: not self.connection.is_open)
+
+
+@pytest.fixture
+def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    monkeypatch.setattr(idle_connection, "SMALL_BYTES_MAX", 0)
+    monkeypatch.setattr(idle_connection, "ANSWER_SECONDS", GENEROUS_SECONDS)
+    with program(tmp_path / "live games.db") as worker:
+        made = Bench(worker)
+        with closing(made.connection):
+            yield made
+
+
+def test_commits_cost_no_scan_and_the_wal_stays_short(bench: Bench, tmp_path: Path) -> None:
+    bench.keep_one_game()
+    with closing(Replicator(DatabaseSource(str(bench.path)), tmp_path)) as copy:
+        assert copy.snapshot() is Outcome.DONE
+        scanned = copy.scanned
+        for _ in range(100):
+            bench.run(f"PRAGMA wal_autocheckpoint=20; {PLAY}")
+            assert copy.snapshot() is Outcome.DONE
+        assert bench.wal.stat().st_size < 40 * 4096
+        assert bench.run("PRAGMA wal_checkpoint(TRUNCATE)") == [[0, 0, 0]]
+        assert (copy.scanned, copy.dump()) == (scanned, bench.run("dump"))
+
+
+def test_an_index_from_before_a_power_failure_is_not_declared_valid(bench: Bench) -> None:
+    bench.worker.run(PLAY)
+    stale_index = bench.index.read_bytes()
+    bench.worker.run(PLAY)
+    bench.worker.crash()
+    bench.index.write_bytes(stale_index)
+    bench.update()
+    time.sleep(0.2)  # several polls, at which it must not lock the index
+    assert bench.run(COUNT) == [[ROWS + 2]]
+
+
+def test_a_database_with_a_rollback_journal_is_not_locked(bench: Bench) -> None:
+    bench.run("PRAGMA journal_mode=DELETE")
+    bench.update()
+    bench.run(PLAY)
+    assert not bench.connection.is_open
+
+
+def test_a_pause_brings_the_main_file_up_to_date(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 0.1)
+    bench.keep_one_game()
+    until(lambda: rows_in_main_file(bench.path) == ROWS + 1)
+    assert is_locked(bench.path, locks.SHARED)
+
+
+@pytest.mark.parametrize("cause", ["idle", "unwanted"])
+def test_a_released_database_is_one_whole_file(bench: Bench, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
+    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 0.1)
+    monkeypatch.setattr(idle_connection, "IDLE_SECONDS", 0.5 if cause == "idle" else 600)
+    bench.update()
+    bench.run(f"PRAGMA busy_timeout=60000; {PLAY}")
+    if cause == "unwanted":
+        bench.update(is_wanted=False)
+        assert rows_in_main_file(bench.path) == ROWS + 1
+    until(lambda: os.listdir(bench.path.parent) == [bench.path.name] and not is_locked(bench.path, locks.SHARED))
+    assert bench.run(f"PRAGMA journal_mode=DELETE; {COUNT}") == [[ROWS + 1]]
+
+
+@pytest.mark.parametrize("suffixes", [("",), ("", "-shm", "-wal")])
+def test_a_renamed_database_gets_its_commits(bench: Bench, monkeypatch: pytest.MonkeyPatch, suffixes) -> None:
+    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 1.0)
+    bench.keep_one_game()
+    moved = bench.path.with_name("moved.db")
+    for suffix in suffixes:
+        os.rename(f"{bench.path}{suffix}", f"{moved}{suffix}")
+    bench.wait_for_end()
+    assert bench.run(f"PRAGMA journal_mode=WAL; {CREATE}; {COUNT}") == [[0]]
+    bench.worker.path = moved
+    assert bench.run(COUNT) == [[ROWS + 1]]
+
+
+def test_a_database_that_takes_the_path_does_not_get_the_old_commits(bench: Bench) -> None:
+    backup = shutil.copy(bench.path, bench.path.with_name("backup.db"))
+    bench.keep_one_game()
+    os.rename(backup, bench.path)
+    bench.wait_for_end()
+    assert bench.run(COUNT) == [[ROWS]]
+
+
+def test_a_database_can_be_deleted_and_created_again(bench: Bench) -> None:
+    bench.keep_one_game()
+    bench.path.unlink()
+    bench.path.touch()
+    bench.wait_for_end()
+    assert bench.run(f"PRAGMA journal_mode=WAL; {CREATE}; {COUNT}") == [[0]]
