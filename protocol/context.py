@@ -108,13 +108,16 @@ class Context:
         key = (record.kind, record.origin)
         copies = self._copies.get(key)
         if copies is None:
-            kind = self.kind(record.name)
-            copies = self.fleet.min_copies(kind, record.origin) if kind else self.routing.min_copies
-            if self.is_pair(record.origin) and not self.fleet.states_min_copies(kind, record.origin):
-                copies = 1
+            copies = self.policy_copies(self.kind(record.name), record.origin)
             if len(self._copies) < COPIES_MAX:
                 self._copies[key] = copies
         return max(copies, record.copies_asked) if record.meta else copies
+
+    def policy_copies(self, kind: Kind | None, origin: NodeId) -> int:
+        """Return the receipts that the policy requires for a node's artifacts of a kind."""
+        if self.is_pair(origin) and not self.fleet.states_min_copies(kind, origin):
+            return 1
+        return self.fleet.min_copies(kind, origin) if kind else self.routing.min_copies
 
     def know_holders(self, roots: frozenset[NodeId]) -> bool:
         """Set the stores that could hold copies. Returns whether they changed, which may change `min_copies`."""

@@ -19,6 +19,7 @@ from node.agent.absent_content import AbsentContent
 from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
+from node.agent.database_lags import DatabaseLags
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.leftovers import Leftovers
@@ -121,7 +122,8 @@ class Agent(AgentContext):
         obstacles = Obstacles(self, self.watches, self.limits, self.external)
         self.run_monitor = RunMonitor(self, self.runs, obstacles, self.is_snapshot_durable)
         self.absent_content = AbsentContent(self)
-        self.alerts = Alerts(self, self.run_monitor, self.absent_content)
+        self.database_lags = DatabaseLags(self, self.live, self.watches, self.external)
+        self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.database_lags)
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
@@ -162,6 +164,7 @@ class Agent(AgentContext):
         self.enrollment.start()
         self.absent_content.refresh()
         self.spawn(self.persist(self.absent_content.follow))
+        self.spawn(self.database_lags.follow(), permanent="periodic: database_lags")
         self.alerts.start()
         self.spawn(self.persist(self.runs.end_abandoned))
         self.spawn(self.persist(erasure.erase_trash, self), permanent="periodic: erase_trash")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from node.agent import procedures
 from node.agent.absent_content import AbsentContent
+from node.agent.database_lags import DatabaseLags
 from node.alerts.delivery import deliver
 from node.alerts.payload import notice_of_test, payload_of
 from node.alerts.settings import AlertSettingsError, Settings, load_settings
@@ -18,7 +19,7 @@ from node.pki.certificates import describe_ca
 from node.pki.rotation import known_authorities, renewed_name
 from protocol.alerts import cluster
 from protocol.alerts.monitor import Inputs, Monitor, RunSource
-from protocol.alerts.records import EXPIRES, Role
+from protocol.alerts.records import EXPIRES, LAGGING, Role
 from protocol.alerts.sender import POLL_MS, Failure, Sender
 from protocol.alerts.values import Notice
 from protocol.effects import Report
@@ -26,7 +27,7 @@ from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import Declare
 from protocol.names import RESERVED_KIND
 from protocol.run_states import RUNNING
-from protocol.values import Record, number_in
+from protocol.values import Record, number_in, text_in
 
 if TYPE_CHECKING:
     from node.ipc.json_types.nodes import AlertList, AlertRow, AlertSenderRow
@@ -42,7 +43,8 @@ FLUSH_SECONDS = 20.0  # three attempts
 class Alerts:
     """Call `start` once the core exists."""
 
-    def __init__(self, context: AgentContext, runs: RunSource, absent: AbsentContent) -> None:
+    def __init__(self, context: AgentContext, runs: RunSource, absent: AbsentContent, lags: DatabaseLags) -> None:
+        self._lags = lags
         self._absent = absent
         self._context, self._runs = context, runs
         self._inputs = Inputs()
@@ -135,7 +137,7 @@ class Alerts:
                 self._inputs.held_bytes = (await context.space_state()).held_bytes
             async with self._turn:
                 with suppress(ApiError):
-                    await self._publish_expiry()
+                    await self._publish_conditions()
                 await self._publish()
             await asyncio.sleep(SETTINGS_SECONDS)
 
@@ -157,17 +159,20 @@ class Alerts:
             context.spawn(context.persist(self._send), permanent="periodic: send_alerts")
             context.spawn(context.persist(self._scan), permanent="periodic: scan_for_alerts")
 
-    async def _publish_expiry(self) -> None:
-        """Tell the senders while this node's certificate is about to expire."""
+    async def _publish_conditions(self) -> None:
+        """Tell the senders while this node's certificate is about to expire, or one of its databases lags."""
         context, identity = self._context, self._context.contexts.identity
         self._inputs.authority_expires_ms = 1000 * describe_ca(identity.authority_pem).not_after
         facts, name = identity.facts, renewed_name(context.node)
         is_expiring = cluster.is_expiring(facts.not_before, facts.not_after, int(time.time() * 1000))
         known = context.core.ctx.current(name)
-        stated = number_in(known.meta, EXPIRES) if known is not None else None
-        if stated != (facts.not_after if is_expiring else None):
+        stated = known.meta if known is not None else ()
+        expires = facts.not_after if is_expiring else None
+        lagging = self._lags.alert_text()
+        if (number_in(stated, EXPIRES), text_in(stated, LAGGING)) != (expires, lagging):
             expiry = ((EXPIRES, facts.not_after),) if is_expiring else ()
-            await procedures.declare(context, Declare(0, name, (("authorities", known_authorities(identity)), *expiry)))
+            meta = (("authorities", known_authorities(identity)), *expiry, (LAGGING, lagging))
+            await procedures.declare(context, Declare(0, name, meta))
 
     # --- sending ---
 

@@ -473,6 +473,7 @@ class Status(TypedDict):
     databases: dict[str, Reason]  # for each database whose latest changes cannot be copied, the reason
     database_codes: dict[str, Code]
     lag_seconds: dict[str, float]  # for each live database or log, the age of its oldest change that is not durable
+    lag_advice: dict[str, str]  # for each database that lags by more than five seconds, the cause and the remedy
     unprotected: Unprotected
     members: MemberCounts
     catching_up: bool  # the node still lacks much of the cluster's metadata

@@ -27,6 +27,7 @@ from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.databases import Database, Databases
 from node.watch.deferral import CHANGING, CUT_OFF, OPEN, PACED, Deferred
 from node.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
+from node.watch.lags import WatchedLags
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
@@ -85,6 +86,7 @@ class Capture:
         self.pacing = Pacing()
         self.files = FileStore(access, listing, parts, self.pacing)
         self.databases = Databases(access, listing, parts)
+        self.lags = WatchedLags()
         self.save_gate = SaveGate(access.root)
         self.continuous: set[str] = set()  # as `spore run` has recorded them
 
@@ -123,6 +125,7 @@ class Capture:
                 database = Database(folder_fd, path, status, database_stamp)
                 if self.databases.is_live(fd, database):
                     self.databases.update_connection(fd, database, self.settings.keep_wal)
+                    self.lags.note_change(path, fd, has_log=database_stamp != 0)
                     return self._read_database(database, is_paced=bool(database_stamp) or not is_checked)
                 return self._read_file(fd, path, status, is_checked)
             finally:

@@ -24,6 +24,7 @@ from node.watch.access import Access
 from node.watch.deferral import NO_FILES
 from node.watch.events import EventHints
 from node.watch.inbox import Inbox, Request
+from node.watch.lags import WatchedLags
 from node.watch.next_save import NextSave
 from node.watch.parts import Parts
 from node.watch.paths import with_parents
@@ -96,6 +97,7 @@ class Watch:
         self.pending: dict[str, Reason] = {"": FIRST_SCAN}  # by relative path: why no snapshot has its current state
         self.trouble = NO_REASON  # why the last update committed nothing at all
         self.excluded: list[str] = []  # the secrets, and the symlinks that lead out of the directory
+        self.lags = WatchedLags()
         self.written_at = 0.0  # the Unix time at which a write was last seen
 
         self._inbox = Inbox()
@@ -264,6 +266,7 @@ class Watch:
         snapshotter = Snapshotter(access, listing, parts, own_folders, notifications.watch, registration.restored_ns)
         snapshotter.root.identity = tuple(registration.identity)
         snapshotter.root.had_files = head is not None and Summary.of(head).files > 0
+        snapshotter.capture.lags = self.lags
         snapshotter.capture.files.next_save = self._next_save
         self._next_save.note_snapshot(Summary.of(head).save_size if head else 0)
         if registration.job is not None:
@@ -361,6 +364,7 @@ class Watch:
             raise
         self._withheld = update.withheld if is_full else self._withheld | update.withheld
         self._publish(update)
+        self.lags.note_update(began, self.pending, self.writer.head, self._context.core.streams.is_durable)
         self._reschedule(updater, update, is_full, routing)
         for request in requests:
             request.done.set()

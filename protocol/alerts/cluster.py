@@ -1,17 +1,17 @@
-"""The alerts that are not about runs: data without a live copy, full holders and expiring certificates."""
+"""The alerts that are not about runs: data without a live copy, full holders, lags and certificates."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from protocol.alerts.records import EXPIRES, RENEWED, NodeReport, current_below
+from protocol.alerts.records import EXPIRES, LAGGING, RENEWED, NodeReport, current_below
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
 from protocol.gossip.members import Membership
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Standing
-from protocol.values import Member, NodeId, Record, number_in
+from protocol.values import Member, NodeId, Record, number_in, text_in
 
 NAMED_MAX = 3  # artifacts in one message
 NEAR_CAP_POINTS = 5.0  # of disk usage, as in `spore doctor`
@@ -105,6 +105,19 @@ def _shortage_of(view: StreamView, row: Member, report: NodeReport, was_sent: bo
         return f"{row.node} accepts no replicas, because it is full or drained: {usage}"
     is_near = used_percent >= cap_percent - NEAR_CAP_POINTS - RECOVERY_POINTS * was_sent
     return f"{row.node} is nearly full: {usage}" if is_near else ""
+
+
+def observe_lags(view: StreamView, found: Observation) -> None:
+    """Add an alert for each node that has reported a lagging database. The loss of that node is no recovery."""
+    for record in current_below(view.ctx, RENEWED):
+        node = record.origin
+        text = text_in(record.meta, LAGGING)
+        if not text or node in view.members.removed:
+            continue
+        if view.members.is_alive(node):
+            found.add(Event.DATABASE_LAGGING, node, f"commits on {node} are not durable after a minute, in {text}")
+        else:
+            found.undecided.add((Event.DATABASE_LAGGING, node))
 
 
 def is_expiring(not_before_seconds: int, not_after_seconds: int, now_ms: int) -> bool:

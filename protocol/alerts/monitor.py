@@ -79,6 +79,7 @@ class Monitor:
             found.undecided |= {key for key in still_open if key[0] is Event.NO_LIVE_COPY}
         cluster.observe_copies(view, inputs.suspects or (), inputs.thresholds, found)
         cluster.observe_holders(view, self.reports, still_open, inputs.thresholds.holder_full_ms, found)
+        cluster.observe_lags(view, found)
         cluster.observe_certificates(view, inputs.authority_expires_ms, found)
         return found
 

@@ -4,6 +4,7 @@
     spore/alerting/NODE       whether the node sends alerts, how full its `max_bytes` is, and if its root has changed
 
 A node whose certificate is about to expire adds `expires` to `spore/renewed/NODE`, which a guest may write too.
+A node with a lagging database adds `lagging` there, because released nodes accept no other record about a guest.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
 
 SENT, REPORTS, RENEWED = (f"{RESERVED_KIND}/{word}" for word in ("alerts", "alerting", "renewed"))
 EXPIRES = "expires"  # in Unix seconds
+LAGGING = "lagging"  # see `lag.LagReport`
 RECORDS_MAX = 50_000  # per lookup; a run has a few
 OCCURRENCES_MAX = 16  # more than an outbox keeps for one key
 _EVENTS = {str(event): event for event in Event}

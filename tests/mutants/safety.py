@@ -100,7 +100,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         VERDICT,
         "ignores a stated min_copies in a fleet of two",
         "protocol/context.py",
-        " and not self.fleet.states_min_copies(kind, record.origin)",
+        " and not self.fleet.states_min_copies(kind, origin)",
         "",
         "-x tests/protocol/core/test_audit.py",
     ),

@@ -21,6 +21,7 @@ from node.config import few_issuers
 from node.host.release import release_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.pki.rotation import renewed_name
+from protocol.alerts.lag import ADVICE_SECONDS
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
@@ -71,6 +72,7 @@ class StatusHandler:
         kinds: dict[str, Totals] = {
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
+        lags = agent.database_lags.current()
         facts: r.Status = {
             "node": agent.node,
             "cluster": agent.fleet.cluster,
@@ -93,7 +95,8 @@ class StatusHandler:
             "external": agent.external.facts(),
             "store": self._store_facts(),
             "databases": databases,
-            "lag_seconds": agent.live.lags(),
+            "lag_seconds": agent.live.lags() | {lag.name: lag.seconds for lag in lags},
+            "lag_advice": {lag.name: lag.advice for lag in lags if lag.exceeds(ADVICE_SECONDS)},
             "database_codes": {name: code_in(why) for name, why in databases.items()},
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
             "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from node.cli.options import command
-from node.cli.views.artifacts import loss, print_unprotected
+from node.cli.views.artifacts import loss, print_unprotected, undurable_changes
 from node.ipc.address import CLUSTER_RISKS_MAX
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
@@ -41,8 +41,11 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
         else:
             for row in lost_runs:
                 print(plain(f"{row['name']} is at risk: {row['why']}"))
-            if rows or not lost_runs:
-                _print_risk(rows, client.ask("status").get("survival", {}))
+            status = client.ask("status")
+            if rows or undurable_changes(status):
+                _print_risk(rows, status)
+            elif not lost_runs:
+                print("nothing is at risk: every artifact accepted here is durable on other nodes")
             if any(row_code(row, Code.UNSPECIFIED) is Code.NOT_ENOUGH_NODES for row in rows):
                 _print_down(client.ask("peers"))
             with suppress(AgentResponseError):  # an older agent lacks this request
@@ -60,19 +63,17 @@ def _lost_runs(client: Client) -> list[dict[str, Any]]:
     return rows
 
 
-def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:
-    if not rows:
-        print("nothing is at risk: every artifact accepted here is durable on other nodes")
-        return
+def _print_risk(rows: list[dict[str, Any]], status: dict[str, Any]) -> None:
     cells = [(r["name"], in_bytes(r["size"]), f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
-    print_table(["name", "size", "receipts", "why"], cells, right=["size"], spare=["receipts"])
+    if cells:
+        print_table(["name", "size", "receipts", "why"], cells, right=["size"], spare=["receipts"])
     for name, seconds in {row["name"]: row["lag_seconds"] for row in rows if row.get("lag_seconds")}.items():
         print(f"{plain(name)}: the changes of the last {seconds:.1f} s are not durable yet")
     accepted = [row for row in rows if row["digest"]]
-    if databases := len(rows) - len(accepted):
-        print(f"{counted(databases, 'database')} would lose the changes since the last snapshot")
+    unsaved = {row["name"]: row["why"] for row in rows if not row["digest"]}  # `status` is of a later moment
+    status = status | {"databases": status.get("databases", {}) | unsaved}
     total = {"artifacts": len(accepted), "bytes": sum(row["size"] for row in accepted)}
-    print(f"if this node died now you would lose {loss(total, survival)}")
+    print(f"if this node died now you would lose {loss(total, status)}")
     _print_unkept([row for row in accepted if not row["copies"]])
 
 

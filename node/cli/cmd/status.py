@@ -8,7 +8,7 @@ import click
 
 from node.cli.cmd.peers import print_peers
 from node.cli.options import ask, command
-from node.cli.views.artifacts import loss
+from node.cli.views.artifacts import loss, undurable_changes
 from node.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 
 
@@ -39,10 +39,12 @@ def _print_totals(totals: dict[str, Any]) -> None:
         print(f"config   {totals['hosts_files']} different hosts files are in use: no copy is evicted until they match")
 
 
-def _print_lags(lags: dict[str, float], shown: int = 10) -> None:
+def _print_lags(lags: dict[str, float], advice: dict[str, str], shown: int = 10) -> None:
     worst = sorted(lags.items(), key=lambda lag: -lag[1])
     for name, seconds in worst[:shown]:
         print(f"lag      {plain(name)}: {seconds:.1f} s")
+        if name in advice:
+            print(f"         {plain(advice[name])}")
     if worst[shown:]:
         print(f"lag      {len(worst) - shown} more: at most {worst[shown][1]:.1f} s")
 
@@ -61,7 +63,7 @@ def _print_status(facts: dict[str, Any]) -> None:
     _print_disk(facts["disk"])
     _print_root(facts.get("store", {}))
     _print_conflicts(facts)
-    _print_lags(facts.get("lag_seconds", {}))
+    _print_lags(facts.get("lag_seconds", {}), facts.get("lag_advice", {}))
     for name, why in sorted(facts.get("databases", {}).items()):
         print(f"not safe {plain(name)}: {plain(why)}")
     for place in facts.get("external", ()):
@@ -84,9 +86,13 @@ def _print_status(facts: dict[str, Any]) -> None:
 def _print_risk(facts: dict[str, Any]) -> None:
     """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
-    print(f"at risk  {amount(risk)}{'  (see `spore risk`)' if risk['artifacts'] else ''}")
+    changes = undurable_changes(facts)
+    if risk["artifacts"]:
+        print(f"at risk  {amount(risk)}{changes and ', and '}{changes}  (see `spore risk`)")
+    else:
+        print(f"at risk  {changes or amount(risk)}")
     if facts.get("survival", {}).get("lost_artifacts"):
-        print(f"         if this node died now you would lose {loss(risk, facts['survival'])}")
+        print(f"         if this node died now you would lose {loss(risk, facts)}")
     if facts.get("unprotected", {}).get("files"):
         left = facts["unprotected"]
         print(f"not safe {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}  (see `spore risk`)")

@@ -53,7 +53,28 @@ def print_conflict_copies(siblings: Sequence[dict[str, Any]]) -> None:
         print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `spore rm '{name}'` deletes it")
 
 
-def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
+def undurable_changes(status: dict[str, Any]) -> str:
+    """Describe the commits and log lines that are not durable, whether or not a snapshot has them, or return ""."""
+    lags = {name: seconds for name, seconds in status.get("lag_seconds", {}).items() if seconds}
+    names = {*lags, *status.get("databases", ())}
+    if not names:
+        return ""
+    age = f" (lag up to {max(lags.values()):.1f} s)" if lags else ""
+    files = plain(min(names)) if len(names) == 1 else f"{len(names)} databases or logs"
+    return f"the changes to {files} that are not durable{age}"
+
+
+def loss(total: dict[str, int], status: dict[str, Any]) -> str:
+    """Describe all that would be lost with a node. `total` is its under-replicated data."""
+    survival = status.get("survival", {})
+    changes = undurable_changes(status)
+    artifacts = _lost_artifacts(total, survival)
+    if changes and survival.get("lost_artifacts", total["artifacts"]):
+        return f"{changes}, and {artifacts}"
+    return changes or artifacts
+
+
+def _lost_artifacts(total: dict[str, int], survival: dict[str, Any]) -> str:
     """Describe the data with no remote copy, and how much of it could be uploaded within a preemption notice.
 
     These figures come from `survival`. An older agent omits it; then describe `total`, all under-replicated data.

@@ -40,7 +40,8 @@ class ConfigCheck(TypedDict):
 
 
 class FindingRow(TypedDict):
-    # `agent`, `config`, `certificates`, `ports`, `clocks`, `disks`, `rate_limits`, `runs`, `versions` or `alerts`.
+    # `agent`, `config`, `certificates`, `ports`, `clocks`, `disks`, `rate_limits`, `runs`, `databases`, `versions`
+    # or `alerts`.
     check: str
     level: str  # `ok`, `warning` or `problem`
     message: str

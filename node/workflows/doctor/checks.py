@@ -227,6 +227,11 @@ def _runs(found: Examination) -> Iterator[Finding]:
             )
 
 
+def _databases(found: Examination) -> Iterator[Finding]:
+    for name, advice in found.status.get("lag_advice", {}).items():
+        yield Finding("warning", f"{name} has a lag of {in_time(found.status['lag_seconds'][name])}", advice)
+
+
 def _versions(found: Examination) -> Iterator[Finding]:
     if not found.status:
         return
@@ -264,6 +269,7 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "disks": _disks,
     "rate_limits": _rate_limits,
     "runs": _runs,
+    "databases": _databases,
     "versions": _versions,
 }
 

@@ -25,4 +25,4 @@ SURVIVAL = {
     ],
 )
 def test_the_loss_description_names_the_affected_kinds(facts, message):
-    assert loss({"artifacts": 5, "bytes": 5}, SURVIVAL | facts) == message
+    assert loss({"artifacts": 5, "bytes": 5}, {"survival": SURVIVAL | facts}) == message

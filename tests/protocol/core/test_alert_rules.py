@@ -3,8 +3,9 @@
 import json
 from dataclasses import dataclass, field, replace
 
+from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.alerts.monitor import Inputs, Monitor
-from protocol.alerts.records import Role, own_report
+from protocol.alerts.records import LAGGING, RENEWED, Role, own_report
 from protocol.alerts.sender import Sender
 from protocol.alerts.values import Event, Notice, Thresholds
 from protocol.errors import NO_REASON
@@ -142,3 +143,28 @@ def test_the_certificate_authority_is_watched_and_no_guest_may_read_or_write_the
     guest = Access("alpha", GuestScope(("*/*",), ("*/*",)), node.bench.fleet)
     assert len(names) == 2
     assert not any(guest.may_read(name) or guest.may_write(name) for name in names)
+
+
+def test_a_reported_lag_is_sent_once_and_recovers() -> None:
+    node = Lone()
+    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((LAGGING, "game/alpha/play.db"),)))
+    assert node.sends() == [(Event.DATABASE_LAGGING, False)]
+    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((LAGGING, ""),)))
+    assert node.sends(60) == [(Event.DATABASE_LAGGING, True)]
+
+
+def test_a_lag_is_reported_only_if_it_is_unexpected_and_the_cluster_can_have_the_copies() -> None:
+    def is_reported(others: str, seconds: float, interval_seconds: float = 0, has_bucket: bool = False) -> bool:
+        hosts = {name: Host(name) for name in ("alpha", *others)}
+        view = Bench(of=Fleet("test", Routing(), hosts=hosts, min_copies_stated=True)).boot().core.streams
+        report = LagReport()
+        report.update(view, [DatabaseLag("watch/study/play.db", seconds, interval_seconds, "")], has_bucket)
+        report.update(view, [], has_bucket)  # one snapshot is no recovery yet
+        return bool(report.text)
+
+    assert is_reported("bc", 61)
+    assert is_reported("", 61, has_bucket=True)
+    assert not is_reported("bc", 59)
+    assert not is_reported("bc", 61, interval_seconds=60)
+    assert not is_reported("b", 61)
+    assert not is_reported("", 61)
