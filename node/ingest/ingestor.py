@@ -28,7 +28,7 @@ from node.ingest.inventory import InventoryTask
 from node.ingest.live import LiveStreams
 from node.ingest.overwrites import Overwrites
 from node.ingest.preexisting import FACT, PreexistingFiles
-from node.ingest.rechecks import keeps_as_written, reveal_reported_writes, reveal_writes
+from node.ingest.rechecks import keeps_as_written, read_events, reveal_reported_writes, reveal_writes
 from node.ingest.scan import FileSeen
 from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import FileIdentity, has_log
@@ -401,6 +401,7 @@ class Ingestor:
     async def _accept(self, batch: list[Found]) -> list[Found]:
         """Ingest a batch, and return the files that were put."""
         await self.wait_for_space()
+        await read_events(self)
         asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
         loop, began = asyncio.get_running_loop(), time.monotonic()
         answers = await loop.run_in_executor(self.threads, self._ingest_batch, [request for _, request in asked])

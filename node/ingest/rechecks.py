@@ -33,9 +33,18 @@ from storage.errors import StoreError
 from storage.files import FileLayer
 
 PLACES_PAGE = 500
+EVENTS_SECONDS_MAX = 0.1  # a later event only costs another comparison
 CHANGED = Reason(Code.FILE_CHANGING, "was written without a change of its modification time; `touch` it")
 
 Revealed = dict[str, bool]  # the changed files, and whether each one's time was updated
+
+
+async def read_events(ingestor: IngestContext) -> None:
+    """Wait briefly for the last writer's event, which would later look like a write after the ingestion."""
+    if ingestor.watcher is not None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EVENTS_SECONDS_MAX):
+                await ingestor.watcher.caught_up()
 
 
 async def reveal_writes(ingestor: IngestContext, path: str = "") -> Revealed:

@@ -93,6 +93,8 @@ def test_a_corrupt_original_is_repaired_from_a_replica(fleet: LocalFleet) -> Non
     durable(fleet, "c", "checkpoint/checkpoints/rots")
     for node in HOSTS:
         holds(fleet, node, "checkpoints/rots", content)
+    # After a late event of the writer, c takes any change for a rewrite until it has compared the file.
+    fleet.spore("c", "wait", "checkpoint/checkpoints/rots", "--copies", "2")
     corrupt(original, 100_000)
     assert fleet.spore("c", "verify", check=False).returncode == 1
     holds(fleet, "c", "checkpoints/rots", content)

@@ -32,6 +32,7 @@ from node.ingest.checkpoints.rotation import is_being_deleted
 from node.ingest.context import IngestContext, Ingested
 from node.ingest.found import FolderFound, found_at
 from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
+from node.ingest.rechecks import read_events
 from protocol.clock import modified_ns
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -500,7 +501,7 @@ class CheckpointIngestor:
         accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
         if inspection.still_running or inspection.tree.linked:
             accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
-        await self._read_events()
+        await read_events(ingestor)
         began = time.monotonic()
         accepted = await self._in_thread(accept, path, inspection.tree)
         ingestor.overwrites.note_read(path, began)
@@ -523,12 +524,6 @@ class CheckpointIngestor:
         ingestor.put(name, Ingested(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
         await self._in_thread(self._record_files, accepted.place, inspection.tree, accepted.leaves)
-
-    async def _read_events(self) -> None:
-        """Wait briefly for the last writer's event, which would later look like a write after the ingestion."""
-        if self._ingestor.watcher is not None:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._ingestor.watcher.caught_up(), INSPECT_SECONDS_MIN)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
