@@ -90,7 +90,8 @@ def salvage_database(reader: Reader, records: Sequence[Record], target: Path) ->
     index = records[-1]
     replicas = sorted(set(_replicas(reader, called(index.name))))
     whole_files = [Copy(NO_DIGEST, path).blocks(0, size_of(index)) for path in replicas]
-    for blocks in (_assembled(reader, records), *whole_files):
+    updated_files = [_with_original_start(reader, records, path) for path in replicas]
+    for blocks in (_assembled(reader, records), *updated_files, *whole_files):
         with suppress(SegmentError):
             description = Segment(_blob(reader, index)).description
             if description.size == size_of(index):  # the checksum covers only whole pages
@@ -109,6 +110,14 @@ def _blob(reader: Reader, record: Record) -> _Blob:
 
 def _assembled(reader: Reader, records: Sequence[Record]) -> Iterator[bytes]:
     yield from Assembly(_blob(reader, record) for record in records).blocks()
+
+
+def _with_original_start(reader: Reader, records: Sequence[Record], replica: Path) -> Iterator[Block]:
+    """Yield a replica with its first page from the intact segments. An update in place changes that page's counters."""
+    intact = [_blob(reader, record) for record in records if reader.intact(record.digest)]
+    first_page = dict(Assembly(intact, partial=True).runs(0, 1)).get(0, b"")
+    yield bytes(first_page)
+    yield from Copy(NO_DIGEST, replica).blocks(len(first_page), size_of(records[-1]))
 
 
 def _replicas(reader: Reader, stream: str) -> Iterator[Path]:

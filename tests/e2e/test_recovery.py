@@ -240,15 +240,18 @@ def test_a_database_with_a_damaged_segment_returns_while_its_pages_survive(tmp_p
     with running({"home": {"provider": "one"}, "gpu": {"ephemeral": True}}) as fleet:
         home = fleet.nodes["home"].root
         (fleet.nodes["gpu"].root / "games").mkdir()
-        with closing(sqlite3.connect(fleet.nodes["gpu"].root / "games/live.db", isolation_level=None)) as database:
+        with closing(sqlite3.connect(fleet.folder / "new.db")) as database:
             database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games AS SELECT randomblob(20000000)")
+        source = (fleet.folder / "new.db").rename(fleet.nodes["gpu"].root / "games/live.db")
+        with closing(sqlite3.connect(source, isolation_level=None)) as database:
             assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+            until((home / replica).exists)  # so that the holder updates it in place
             database.execute("INSERT INTO games VALUES (randomblob(9000))")
             assert fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
-            until(lambda: (home / replica).exists() and (home / replica).stat().st_size > 1 << 20)  # it begins empty
             until(lambda: games_in(home / replica) == 2)
             fleet.kill("home")
         root = copy_plainly(home, tmp_path / "root")
+    shutil.rmtree(root / ".spore/trash", ignore_errors=True)  # it may have a whole version
     shutil.rmtree(root / ".spore/links", ignore_errors=True)
     segment = max((root / ".spore/versions").iterdir(), key=os.path.getsize)
     flip(segment, 200)  # the first page has been replaced since
