@@ -117,6 +117,7 @@ class Agent(AgentContext):
         self.external = BackupScheduler(self)
         self.streams = Streams(self)
         self.live = LiveFiles(self, self.streams)
+        self.executor.replicas = self.live.replicas
         self.directories = Directories(self, self.streams)
         self.watches = Watches(self, self.streams, self.runs.live_node)
         obstacles = Obstacles(self, self.watches, self.limits, self.external)

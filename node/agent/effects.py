@@ -18,13 +18,14 @@ from weakref import WeakValueDictionary
 from node.agent import shared_root
 from node.agent.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
+from node.live.replicas import Replicas
 from protocol import effects as f
 from protocol import events as e
 from protocol.collector.admission import dropped_numbers
 from protocol.effects import Report
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
-from protocol.values import Batch, Digest, NodeId, Rows
+from protocol.values import Batch, Digest, NodeId, Place, Rows
 from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
 
@@ -42,6 +43,7 @@ class EffectExecutor:
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
+        self.replicas: Replicas | None = None  # set once the agent has them
         self.tables = SnapshotSyncDriver(context)
         self.on_document: Callable[[str], None] = lambda folder: None
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -217,10 +219,10 @@ class EffectExecutor:
     async def _unlink(self, effect: f.Unlink) -> None:
         if self._recording:
             await asyncio.wait(self._recording)
-        places = effect.places
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
+        places = await self._hand_over_replicas(effect)
         for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped, effect.borrowed):
             self.context.report(Report("warning", "not_removed", message))
         if effect.why:
@@ -228,6 +230,19 @@ class EffectExecutor:
         named = [place for place in places if effect.why or not place.private]
         for place in await self.context.in_thread(self.context.blobstore.missing, named):
             self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
+
+    async def _hand_over_replicas(self, effect: f.Unlink) -> list[Place]:
+        """Leave the replicas of databases to the streams that continue them. Return the files to unlink."""
+        context = self.context
+        places = list(effect.places)
+        if self.replicas is None:
+            return places
+        for place, version in self.replicas.continued(effect.trash, places).items():
+            dropped = Dropped.of(version, context.manifest.versions(version.name))
+            await context.in_thread(context.blobstore.unlink, (), [dropped], [place])  # only copies it to the trash
+            if await context.in_thread(self.replicas.files.take_over, version, place):
+                places.remove(place)
+        return places
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.context.manifest.places(digest):

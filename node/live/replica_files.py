@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -18,16 +19,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakValueDictionary
 
 from node.host.atomic_files import fsync_folder, replace_file
+from node.ingest.sqlite.header import FORMAT_VERSIONS
 from node.ingest.sqlite.snapshot import try_exclusive_use
 from node.live import marks
 from protocol.composites import position_of
 from protocol.names import called, path_key
-from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Digest, Record, text_in
+from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Digest, Place, Record, text_in
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobs import FileBlob
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.file_io import hash_file
-from storage.blobstore.safe_paths import checked_parts, walk
+from storage.blobstore.safe_paths import checked_parts, same_file, signature_of, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import FileGoneError, NoSpaceError, StoreError, storage_errors
 from storage.files import FileLayer, opened
@@ -103,6 +105,12 @@ def assembled(blobstore: BlobStore, digests: Sequence[Digest], *, partial: bool 
                 if isinstance(blob, FileBlob):
                     blobstore.verify(blob.place)
             raise
+
+
+def _has_changes_beside(database: Path) -> bool:
+    """Whether a user's transaction is in a database's WAL or journal. A reader leaves only an empty WAL."""
+    sidecars = (f"{database}-wal", f"{database}-journal")
+    return any(os.path.exists(sidecar) and os.path.getsize(sidecar) for sidecar in sidecars)
 
 
 class ReplicaFiles:
@@ -326,6 +334,29 @@ class ReplicaFiles:
             os.rename(new.path, destination)
             fsync_folder(destination.parent)
             return destination
+
+    def take_over(self, version: Record, place: Place) -> bool:
+        """Replace the unchanged replica of a database's last whole version with a copy that its stream will update.
+
+        Returns False if the file stays as it is. The copy has a rollback journal, which updates in place require.
+        """
+        stream = version.name
+        with self._lock_of(stream), suppress(OSError, StoreError), closing(self._new_temp_file()) as new:
+            self._require_space(stream, place.size, place.path)
+            path = self._resolve(place.path)
+            shutil.copy(path, new.path)
+            os.pwrite(new.fd, b"\1\1", FORMAT_VERSIONS.start)
+            os.fchmod(new.fd, os.fstat(new.fd).st_mode | 0o600)
+            os.fsync(new.fd)
+            if stream in self.notes or _has_changes_beside(path) or not same_file(place, signature_of(path.lstat())):
+                return False
+            note = Note(stream, place.path, SQLITE, origin="", hlc=0, inode=0)
+            self._save(self._note_of_finished(note, version, new.fd))
+            self._blobstore.revalidator.links.release(place.path)
+            os.rename(new.path, path)
+            self._blobstore.revalidator.withdraw_if_present(place, "its stream has replaced it")
+            return True
+        return False
 
     def _require_space(self, stream: str, size: int, path: str) -> None:
         """Raise NoSpaceError unless the disk can spare a whole file, if need be without the stream's temp file."""

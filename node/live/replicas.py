@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from protocol.errors import Code, Reason
 from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
 from protocol.retention import live_expiry
 from protocol.streams import pruning
-from protocol.values import Record, State
+from protocol.values import SNAPSHOT_MARK, Place, Record, State
 from storage.errors import StoreError
 
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
@@ -153,6 +153,24 @@ class Replicas(Assembler):
         return True
 
     # --- first files ---
+
+    def continued(self, dropped: Sequence[Record], places: Sequence[Place]) -> dict[Place, Record]:
+        """Return the replicas of these dropped versions at whose paths a stream's replica will follow.
+
+        Such a path must never be vacant: a program that opened it would fail, and would create an empty database there.
+        """
+        core = self._context.core
+        continued = {}
+        for version in dropped:
+            if SNAPSHOT_MARK not in version.meta:
+                continue
+            snapshots = core.streams.snapshots(version.name)
+            if not self._needs_replica(snapshots, version):
+                continue
+            place = core.ctx.place(self.normal_path(snapshots[0]) or "")
+            if place is not None and place in places and place.published and place.digest == version.digest:
+                continued[place] = version
+        return continued
 
     async def _build_first_file(self, stream: str, whole: Record | None) -> float:
         """Write the segments that have arrived into a temp file, so that the first replica is ready sooner.

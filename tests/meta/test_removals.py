@@ -40,7 +40,7 @@ ALLOWED = {
         storage/blobstore/volume_links.py:1
     """,
     "call `Removal`": """
-        storage/blobstore/blobstore.py:1 node/agent/effects.py:1 node/agent/leftovers.py:2 node/api/handlers/put.py:1
+        storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2 node/api/handlers/put.py:1
         node/streams/writer.py:1
     """,
     "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2 storage/files.py:1",
