@@ -10,6 +10,7 @@ The lag of a game runs from its commit until its bytes are in a synced file of b
   delete      a rollback journal
   truncate    a rollback journal that is kept, and a busy timeout, because the agent may have to lock the file
   reopen      WAL mode, closed after each game
+  workers     processes that reconnect for each game; `reconnecting.py` describes the variants and the columns
   rate        commits per second at full speed, with and without agents
   many        the memory of a node with 64 live databases
 """
@@ -33,23 +34,14 @@ import psutil
 
 from node.demo.local_fleet import free_ports
 from node.ipc.client import Client
+from tests.benchmarks import reconnecting
 from tests.support.agents import ROUTING, process_id, running, stopped
+from tests.support.self_play import create
 
 PATH, NAME = "games/play.db", "game/a/games/play.db"
 MIB = 1 << 20
 GAME_SECONDS = 0.2
 SEGMENT_BYTES_MAX = 16 * MIB  # larger files are not searched for new games
-
-
-def create(path, mib, mode="WAL"):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with closing(sqlite3.connect(path.with_name(".new"), isolation_level=None)) as database:
-        database.execute("PRAGMA journal_mode=OFF")
-        database.execute("CREATE TABLE games(id INTEGER PRIMARY KEY, moves BLOB)")
-        numbers = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < ?)"
-        database.execute(f"{numbers} INSERT INTO games(moves) SELECT randomblob(2000) FROM n", (mib * 512,))
-        database.execute(f"PRAGMA journal_mode={mode}")
-    path.with_name(".new").rename(path)
 
 
 class Player:
@@ -269,13 +261,17 @@ PARTS = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", metavar="PART", default=list(PARTS))
+    parser.add_argument("parts", nargs="*", metavar="PART", default=[*PARTS, "workers"])
     parser.add_argument("--mib", type=int, default=500, help="more than 8")
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--litestream", default=shutil.which("litestream"))
+    reconnecting.add_options(parser)
     asked = parser.parse_args()
     for part in asked.parts:
+        if part == "workers":
+            reconnecting.run(asked)
+            continue
         tools = {tool: run for tool, run in PARTS[part].items() if tool == "spore" or asked.litestream}
         rounds = [{tool: run(asked) for tool, run in tools.items()} for _ in range(asked.rounds)]
         for tool in tools:

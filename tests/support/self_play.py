@@ -16,7 +16,7 @@ STOP_SECONDS = 90
 WORKER = """
 import os, random, select, sqlite3, sys, time
 path, pause = sys.argv[1], float(sys.argv[2])
-while not select.select([0], [], [], random.uniform(0.5, 1.5) * pause)[0]:
+while not select.select([0], [], [], random.uniform(0, 2) * pause)[0]:
     database = sqlite3.connect(path, timeout=30, isolation_level=None)
     try:
         moves = os.urandom(2000)
