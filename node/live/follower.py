@@ -302,6 +302,7 @@ class Follower:
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
                 # The snapshot's records need space in the agent's own WAL.
                 await self._context.ingestor.wait_for_space()
+                self._context.ingestor.databases.cancel_whole_snapshot(self.path)
                 # The lock keeps a whole snapshot of an older state from becoming the newer version.
                 async with self._snapshot_lock:
                     await self._snapshot(tracker, began, is_requested)

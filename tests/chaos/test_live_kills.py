@@ -22,20 +22,25 @@ from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.random_writer import MODES, WrittenDatabase
 
 KILLS, SEED = int(os.environ.get("LIVE_KILLS", "1000")), int(os.environ.get("LIVE_SEED", "1"))
+FIRST_COPY_SECONDS = 10.0  # for one attempt, which is repeated
+KINDS = {"kinds": {"kept": {"paths": ["games/kept.db"], "namespace": "node", "keep_wal": True}}}
+STYLES = {**MODES, "kept": "WAL"}  # "reopened" reconnects without `keep_wal`, and "kept" with it
 
 
 class Database(WrittenDatabase):
     """A database in the root of node a."""
 
     def __init__(self, fleet: LocalFleet, style: str, mode: str, ballast_mib: int) -> None:
-        self.fleet, self.relative, self.name = fleet, f"games/{style}.db", f"game/a/games/{style}.db"
+        kind = "kept" if style == "kept" else "game"
+        self.fleet, self.relative, self.name = fleet, f"games/{style}.db", f"{kind}/a/games/{style}.db"
         super().__init__(fleet.nodes["a"].root / self.relative, fleet.folder, style, mode, ballast_mib, pause=0.2)
         self.acknowledged = -1
 
     def acknowledge(self) -> bool:
         committed = self.last_commit()
+        seconds = FIRST_COPY_SECONDS if self.acknowledged < 0 else GENEROUS_SECONDS
         try:
-            self.fleet.ask("a", "wait", name=self.name, copies=2, timeout_seconds=GENEROUS_SECONDS)
+            self.fleet.ask("a", "wait", name=self.name, copies=2, timeout_seconds=seconds)
         except CommandError as error:
             is_first_copy = error.code == "timeout" and self.acknowledged < 0  # a gigabyte on a busy machine
             if error.code not in ("file_in_use", "not_found") and not is_first_copy:  # the writer was in a transaction
@@ -61,7 +66,7 @@ def has_traceback(fleet: LocalFleet) -> bool:
 
 def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: int = 1) -> Counter[str]:
     chance, done = Random(seed), Counter[str]()
-    with running(copy_max="512 KiB") as fleet, ExitStack() as stack:
+    with running(sections=KINDS, copy_max="512 KiB") as fleet, ExitStack() as stack:
         databases = [Database(fleet, style, mode, ballast_mib) for style, mode in modes.items()]
         for database in databases:
             stack.callback(lambda database=database: (database.writer.kill(), database.writer.wait()))
@@ -93,13 +98,13 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
 
 
 def test_databases_survive_a_kill_of_their_writer_its_agent_and_a_holder() -> None:
-    kill_at_random(3, SEED, MODES)
+    kill_at_random(3, SEED, STYLES)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3_600)
 def test_databases_survive_a_thousand_kills() -> None:
-    print(kill_at_random(KILLS, SEED, MODES))
+    print(kill_at_random(KILLS, SEED, STYLES))
 
 
 @pytest.mark.soak

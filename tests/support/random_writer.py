@@ -67,7 +67,8 @@ while True:
     (action,) = random.choices(list(ACTIONS), list(ACTIONS.values()))
     if action == "checkpoint":
         how = random.choice(("PASSIVE", "FULL", "RESTART", "TRUNCATE"))
-        assert not database.execute(f"PRAGMA wal_checkpoint({how})").fetchone()[0], "the checkpoint was blocked"
+        is_blocked = database.execute(f"PRAGMA wal_checkpoint({how})").fetchone()[0]
+        assert not is_blocked or style == "kept", "the checkpoint was blocked"  # `keep_wal` runs one when it ends
     elif action == "vacuum":
         database.execute("VACUUM")
     elif action == "switch":
@@ -79,11 +80,11 @@ while True:
         database.executescript("PRAGMA locking_mode=NORMAL; SELECT * FROM state")
     else:
         transaction(action)
-    if style == "reopened":
+    if style in ("reopened", "kept"):
         database.close()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     time.sleep(random.random() * float(pause))
-    if style == "reopened":
+    if style in ("reopened", "kept"):
         database = connect()
 """
 

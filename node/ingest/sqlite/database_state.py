@@ -40,6 +40,7 @@ class Schedule:
 
     is_wanted: bool = True  # a change was reported, or an attempt failed, since the last attempt began
     is_running: bool = False
+    is_cancelled: bool = False  # a stream has made the running attempt needless
     due_at: float = 0.0
     requested_at: float = 0.0  # when a caller last asked for all earlier commits to be saved
     attempted_at: float = -1.0  # when the last finished attempt began; negative before the first
@@ -49,6 +50,7 @@ class Schedule:
         """Note that an attempt starts. A change that is reported from now on calls for another one."""
         self.is_wanted = False
         self.is_running = True
+        self.is_cancelled = False
 
     def cancel_attempt(self) -> None:
         """Undo `begin_attempt` for an attempt that has read nothing."""
@@ -84,6 +86,7 @@ class Database:
     kind: str
     path: str
     live: bool  # it has appeared or changed while the agent was watching
+    first_mtime_ns: int = 0  # at its first report
     last: LastSnapshot = field(default_factory=LastSnapshot)
     schedule: Schedule = field(default_factory=Schedule)
     failures: Failures = field(default_factory=Failures)

@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from node.ingest.context import IngestContext, Ingested
@@ -110,7 +110,9 @@ class SnapshotScheduler:
 
         This only marks the database. `run` takes the snapshot after the pause, so that many changes cost one copy.
         """
-        database = self._databases.setdefault(found.path, Database(found.kind, found.path, found.live))
+        database = self._databases.setdefault(found.path, Database(found.kind, found.path, found.live, found.mtime_ns))
+        if found.live and found.mtime_ns != database.first_mtime_ns:
+            found = replace(found, at_rest=False)  # its program closes it between commits
         self._database_added.set()
         database.schedule.is_wanted = True
         database.live = database.live or found.live
@@ -133,6 +135,11 @@ class SnapshotScheduler:
         for database in self._select(path):
             database.schedule.is_wanted = True
             database.last.facts = None
+
+    def cancel_whole_snapshot(self, path: str) -> None:
+        """End a running whole snapshot that a stream has replaced, so that the database is not sent twice."""
+        if path in self._databases and self._ingestor.live.replaces(path):
+            self._databases[path].schedule.is_cancelled = True
 
     def snapshot_lock(self, path: str) -> asyncio.Lock:
         """Return the lock that keeps a database's whole snapshots and those of its stream in the order of reading."""
@@ -388,7 +395,7 @@ class SnapshotScheduler:
         is_expected = isinstance(error, SnapshotError | StoreError | InvalidNameError)
         why = f"{error}" if is_expected else f"{type(error).__name__}: {error}"
         is_still_locked = database.failures.was_locked and isinstance(error, SourceBusyError)
-        if why == database.failures.reason or is_still_locked:
+        if why == database.failures.reason or is_still_locked or database.schedule.is_cancelled:
             return
         self._ingestor.report(Report("warning", "snapshot_failed", f"{database.path}: {why}"))
         database.failures.reason = Reason(code_of(error), why)
@@ -510,18 +517,22 @@ class SnapshotScheduler:
         - With `may_lock`, SQLite's backup API copies it.
         - Otherwise its pages are read without a lock.
         """
+
+        def stop() -> bool:
+            return self._ingestor.stopping or database.schedule.is_cancelled
+
         blobstore = self._ingestor.blobstore
         scratch = blobstore.temp_file()
         copy = blobstore.temp_file(source.stat().st_size)
         if not may_open:
-            facts = copy_quiet(source, scratch, copy, stop=self._is_stopping)
+            facts = copy_quiet(source, scratch, copy, stop=stop)
         elif may_lock:
             busy_seconds = LOCKED_BUSY_SECONDS if database.failures.was_locked else BUSY_SECONDS
-            facts = copy_in_use(source, scratch, copy, busy_seconds=busy_seconds, stop=self._is_stopping)
+            facts = copy_in_use(source, scratch, copy, busy_seconds=busy_seconds, stop=stop)
         else:
             from node.ingest.sqlite.unlocked_copy import copy_unlocked  # imports numpy
 
-            facts = copy_unlocked(source, scratch, copy, stop=self._is_stopping)
+            facts = copy_unlocked(source, scratch, copy, stop=stop)
         return copy, facts
 
     def _is_stopping(self) -> bool:

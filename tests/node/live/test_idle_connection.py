@@ -16,9 +16,11 @@ from node.ingest.pages import Outcome
 from node.ingest.sqlite import idle_connection, locks
 from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.source import DatabaseSource
+from tests.chaos.test_live_races import LENGTHS, disturbances
 from tests.node.live.test_database_source import CREATE, PLAY, fill
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.live_files import Program, Replicator, program
+from tests.support.random_writer import WrittenDatabase
 
 COUNT = "SELECT count(*) FROM games"
 ROWS = 300
@@ -159,3 +161,27 @@ def test_a_database_can_be_deleted_and_created_again(bench: Bench) -> None:
     bench.path.touch()
     bench.wait_for_end()
     assert bench.run(f"PRAGMA journal_mode=WAL; {CREATE}; {COUNT}") == [[0]]
+
+
+@LENGTHS
+def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path: Path, snapshots: int) -> None:
+    path = tmp_path / "live.db"
+    restored = tmp_path / "restored.db"
+    database = WrittenDatabase(path, tmp_path, "kept", "WAL", ballast_mib=1, pause=0.03)
+    with closing(IdleConnection()) as connection, closing(Replicator(DatabaseSource(str(path)), tmp_path)) as copy:
+        try:
+            until(database.last_commit)
+            with path.open("rb") as file:
+                connection.update(file.fileno(), str(path), is_wanted=True)
+            while copy.snapshots < snapshots:
+                assert database.writer.poll() is None
+                committed = database.last_commit()
+                with disturbances(database, snapshots):
+                    outcome = copy.snapshot()
+                if outcome is Outcome.DONE:
+                    restored.write_bytes(copy.content())
+                    assert database.commit_in(restored) >= committed
+                    copy.store.blobs = {digest: copy.store.blobs[digest] for digest in copy.digests}
+            assert connection.is_open
+        finally:
+            database.kill_writer()
