@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from node.ingest.open_logs import TEXT_ENDINGS, end_of_lines
@@ -46,9 +45,6 @@ class LogSource:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
-
-    def watched(self) -> AbstractContextManager[None]:
-        return nullcontext()
 
     def poll(self) -> bool:
         if self._fd < 0 or os.stat(self._root / self._path).st_ino != self.stat[0]:

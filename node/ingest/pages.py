@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Protocol
 
 from node.ingest.sqlite.snapshot import SnapshotStoppedError
 
-BLOCK_PAGES = 64  # read at once in a scan: 256 KiB take about 0.2 ms, so the source sees even short-lived journals
+BLOCK_PAGES = 64  # read at once in a scan: 256 KiB take about 0.2 ms, so few reads overlap a commit
 ROUND_BYTES = 4 << 20  # of changed pages in memory at once
 SCANS_MAX = 4  # in one attempt; the first of a new stream is slow, and so has gaps
 ROUNDS_SPARE = 64  # beyond the work of those scans, for a small file
@@ -79,10 +78,6 @@ class Source(Protocol):
 
     def read_pages(self, pages: list[int]) -> tuple[Pages, list[int]]:
         """Return these pages, and the numbers of those that a later commit may have overwritten meanwhile."""
-        ...
-
-    def watched(self) -> AbstractContextManager[None]:
-        """Spend more effort on avoiding gaps, for the duration of a full scan."""
         ...
 
     def close(self) -> None:
@@ -151,37 +146,31 @@ class PageReader:
         source = self.source
         began = time.monotonic()
         last_stable_at = began
-        is_watched = False
         steps = 0
-        with ExitStack() as stack:
-            self._poll()
-            while True:
-                if stop():
-                    raise SnapshotStoppedError("the snapshot was cancelled")
-                now = time.monotonic()
-                if self.needs_scan and not is_watched:
-                    is_watched = True
-                    stack.enter_context(source.watched())
-                    self._poll()
-                if not self._is_stable:
-                    if now - last_stable_at > seconds:
-                        return Outcome.OUTPACED if steps else Outcome.LOCKED
-                    time.sleep(RETRY_SECONDS)
-                    self._poll()
-                    continue
-                if source.gap:
-                    source.gap = False
-                    self.gaps += 1
-                    self._scan.restart(self._file_blocks())
-                last_stable_at = now
-                steps += 1
-                if steps > SCANS_MAX * self._file_blocks() + ROUNDS_SPARE and now - began > seconds:
-                    return Outcome.OUTPACED
-                self._sink.begin(source.page_bytes)
-                if self._scan.blocks_left:
-                    self._scan_block()
-                elif self._read_changed_pages():
-                    return Outcome.DONE
+        self._poll()
+        while True:
+            if stop():
+                raise SnapshotStoppedError("the snapshot was cancelled")
+            now = time.monotonic()
+            if not self._is_stable:
+                if now - last_stable_at > seconds:
+                    return Outcome.OUTPACED if steps else Outcome.LOCKED
+                time.sleep(RETRY_SECONDS)
+                self._poll()
+                continue
+            if source.gap:
+                source.gap = False
+                self.gaps += 1
+                self._scan.restart(self._file_blocks())
+            last_stable_at = now
+            steps += 1
+            if steps > SCANS_MAX * self._file_blocks() + ROUNDS_SPARE and now - began > seconds:
+                return Outcome.OUTPACED
+            self._sink.begin(source.page_bytes)
+            if self._scan.blocks_left:
+                self._scan_block()
+            elif self._read_changed_pages():
+                return Outcome.DONE
 
     def _poll(self) -> None:
         """Let the source catch up with the writer, and note whether a committed state can be read now."""

@@ -28,6 +28,7 @@ from enum import Enum, auto
 
 from node.ingest.pages import BLOCK_PAGES, PageSet
 from node.ingest.sqlite import locks
+from node.ingest.sqlite.journal import RECORDS_MAX, Transaction
 from node.ingest.sqlite.wal_format import (
     COMMIT_SIZE_WORD,
     FRAME_CHECKSUM,
@@ -63,6 +64,23 @@ def is_at(fd: int, path: str) -> bool:
         return os.lstat(path).st_ino == os.fstat(fd).st_ino
     except FileNotFoundError:
         return False
+
+
+def read_deleted_wal(fd: int) -> Transaction | None:
+    """Return the pages of all frames, and the smallest size after a commit. None if the log is empty or too long.
+
+    No frame is checked, because a page that is listed in vain costs only one more read.
+    """
+    header = Header.parse(os.pread(fd, HEADER_BYTES, 0))
+    file_bytes = os.fstat(fd).st_size
+    if header is None or file_bytes > header.offset(RECORDS_MAX):
+        return None
+    changes = Transaction(old_pages=WORD_MASK)
+    for offset in range(HEADER_BYTES, file_bytes, header.frame_bytes):
+        page, file_pages = divmod(int.from_bytes(os.pread(fd, 8, offset)), 1 << 32)
+        changes.pages.append(max(0, page - 1))
+        changes.old_pages = min(changes.old_pages, file_pages or WORD_MASK)
+    return changes
 
 
 class Continuity(Enum):
@@ -211,6 +229,7 @@ class WalFollower:
         self.inode = 0
         self._index.balance = None
         if self.generation.header is not None:
+            self._changed.update(self.generation.pages())  # the log may have been deleted without a checkpoint
             self._begin_generation(None)
 
     def close(self) -> None:
