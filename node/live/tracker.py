@@ -14,8 +14,10 @@ from functools import partial
 from pathlib import Path
 
 from node.ingest.log_source import LogSource
-from node.ingest.pages import Outcome, PageReader
+from node.ingest.pages import RETRY_SECONDS, Outcome, PageReader
+from node.ingest.sqlite import locks
 from node.ingest.sqlite.header import SCHEMA_COOKIE, used_meta
+from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import (
     LOCAL_QUIET_SECONDS,
     QUIET_SECONDS,
@@ -25,9 +27,17 @@ from node.ingest.sqlite.offline_copy import (
 )
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.ingest.sqlite.row_sample import continues
-from node.ingest.sqlite.snapshot import OUTPACED_SECONDS_MAX, SnapshotFacts, SourceBusyError
+from node.ingest.sqlite.snapshot import (
+    OUTPACED_SECONDS_MAX,
+    SnapshotFacts,
+    SnapshotFailedError,
+    SourceBusyError,
+    SourceDamagedError,
+    close_between_copies,
+)
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS
+from node.ingest.sqlite.wal import open_file
 from node.live import marks
 from node.live.capture import Capture, Snapshot
 from protocol.composites import Meta
@@ -40,6 +50,7 @@ from storage.portable.sqlite_files import remove_database
 UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
 LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
 VERIFY_SECONDS = 3600.0  # between full scans of a changing file, which find writes that bypassed SQLite
+MISSED_LOG_WEIGHT = 0.1  # of a scan's cost while logs are caught: it ends the lag, so it may take half a core
 OPENERS_SECONDS = 5.0  # between checks that the writer of a database on a shared root is still on this host
 QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
 QUERY_AGAIN_SECONDS = 0.05
@@ -64,7 +75,7 @@ class TrackerServices:
     on_part: Callable[[Accepted], None]  # receives each segment that fills up before its snapshot ends
     stop: Callable[[], bool]
     may_open: Callable[[Path], bool]  # whether no other host can be writing this database
-    on_lock: Callable[[], None]  # called before the last resort, a copy under a lock
+    on_lock: Callable[[], None]  # called before the last resort, a scan under a lock
 
 
 class Tracker:
@@ -111,7 +122,8 @@ class Tracker:
         began_at = time.monotonic()
         cpu_before = time.thread_time()
         written_before = self.capture.written_bytes
-        if began_at - self._scanned_at > VERIFY_SECONDS:
+        verify_seconds = 2 * VERIFY_SECONDS if is_requested else VERIFY_SECONDS  # a preemption notice is short
+        if began_at - self._scanned_at > verify_seconds:
             self.source.gap = True  # forces a full scan, which finds writes that bypassed SQLite
         needed_scan = self.needs_scan
         gaps_before = self._reader.gaps
@@ -139,12 +151,15 @@ class Tracker:
         stored_share = stored_bytes / max(1, self.source.size)
         self._scanned_at = began_at
         self.scan_seconds = cpu_seconds * max(0.0, 1 - stored_share)
+        if isinstance(self.source, DatabaseSource) and self.source.has_caught_log:
+            self.source.has_caught_log = False
+            self.scan_seconds *= MISSED_LOG_WEIGHT
 
     def _read(self, is_requested: bool, is_last_chance: bool) -> int:
         """Bring the capture to the state of one commit, and return the file's size.
 
         This follows the changed pages without a lock where it can. A whole copy is the fallback for a database that
-        another host may write, that stays locked, or that has outpaced the reader for too long.
+        another host may write, or that stays locked.
         """
         now = time.monotonic()
         stop = self._services.stop
@@ -166,10 +181,35 @@ class Tracker:
             why = "is locked by its writers"
         else:
             if is_database and (is_last_chance or failing_seconds > OUTPACED_SECONDS_MAX):
-                self._services.on_lock()
-                return self._read_whole_copy(partial(copy_in_use, stop=stop))
+                return self._read_under_lock()
             why = "changes faster than it can be read"
-        raise SourceBusyError(f"{self._path} {why}; `PRAGMA journal_mode=WAL` avoids that")
+        raise SourceBusyError(f"{self._path} {why}; `spore doctor` has advice")
+
+    def _read_under_lock(self) -> int:
+        """As the last resort, finish the scan under a read lock, and return the file's size.
+
+        In WAL mode, the lock only keeps the WAL. Otherwise, commits wait for one scan. A WAL that restarts too fast
+        even then needs a read transaction, and so a copy through SQLite.
+        """
+        stop = self._services.stop
+        self._services.on_lock()
+        fd = open_file(f"{self._path}")
+        try:
+            with closing(IdleConnection()) as connection:
+                connection.update(fd, f"{self._path}", is_wanted=True)
+                deadline = time.monotonic() + ATTEMPT_SECONDS
+                while not (connection.is_wal_mode or locks.try_read_lock(fd, locks.SHARED)):
+                    if time.monotonic() > deadline:
+                        break
+                    time.sleep(RETRY_SECONDS)
+                if self._reader.read(UNASKED_SECONDS, stop) is Outcome.DONE:
+                    return self._reader.size
+        finally:
+            close_between_copies(fd, os.fstat(fd))
+        try:
+            return self._read_whole_copy(partial(copy_in_use, stop=stop))
+        except (SourceDamagedError, SnapshotFailedError) as error:  # a writer can tear a copy of a closed database
+            raise SourceBusyError(f"{error}") from error  # any other error would discard the pages that were sent
 
     def _is_written_here(self, now: float) -> bool:
         """Whether no other host can be writing the database, so that its locks and logs can be trusted here.
@@ -192,7 +232,7 @@ class Tracker:
         try:
             return self._read_whole_copy(copy_in_pause)
         except InUseElsewhereError:  # its advice is for a writer on another host
-            why = "stays locked and keeps changing; `PRAGMA journal_mode=WAL` avoids that"
+            why = "stays locked and keeps changing; `spore doctor` has advice"
             raise InUseElsewhereError(f"{self._path} {why}") from None
 
     def _read_whole_copy(self, copy: CopyMethod) -> int:

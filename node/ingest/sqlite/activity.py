@@ -95,6 +95,8 @@ class Activity:
             for log_name in self._log_names:
                 if os.path.lexists(f"{self._folder}/{log_name}"):
                     self._note_log_event(inotify.IN_CREATE, log_name)
+            if self._log is not None and self._log.is_wal:
+                self._log.opened_at = time.monotonic()  # it probably stays, and is left to the follower
 
     def close(self) -> None:
         """Have the catcher drop this watch. This takes no lock, so the garbage collector may call it."""

@@ -119,7 +119,7 @@ def _copy_while_changing(
     if outcome is Outcome.DONE:
         return snapshot_database(temp_file, destination, stop=stop, immutable=True)
     if outcome is Outcome.OUTPACED:
-        raise OutpacedError(f"{live.path} changes too fast to be copied without a lock; use `PRAGMA journal_mode=WAL`")
+        raise OutpacedError(f"{live.path} changes too fast to be copied without a lock; `spore doctor` has advice")
     try:
         return copy_quiet(Path(live.path), temp_file, destination, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop)
     except InUseElsewhereError:

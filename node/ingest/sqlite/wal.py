@@ -140,6 +140,7 @@ class WalIndex:
         size = _INDEX_HEADER.size
         copies = os.pread(self._fd, 2 * size, 0)
         if lock_type != fcntl.F_RDLCK:
+            self.balance = None  # the next connection resets the count
             return None  # without a connection, the index may be left over from a crash
         if len(copies) < 2 * size or copies[:size] != copies[size:]:
             return None  # SQLite writes the header twice, so the copies differ during an update

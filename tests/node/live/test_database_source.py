@@ -22,7 +22,7 @@ from hypothesis import Phase, given, seed, settings
 from hypothesis import strategies as st
 
 from node.ingest.pages import Outcome
-from node.ingest.sqlite import locks
+from node.ingest.sqlite import activity, locks
 from node.ingest.sqlite.activity import Activity
 from node.ingest.sqlite.offline_copy import copy_quiet
 from node.ingest.sqlite.snapshot import SourceBusyError, snapshot_database
@@ -260,7 +260,7 @@ def test_no_copy_of_the_files_omits_an_unsalted_commit(bench: Bench, locking: st
 
 
 @pytest.mark.parametrize("is_read_with_index", [False, True])
-def test_a_deleted_wal_with_an_unsalted_commit_causes_a_scan(bench: Bench, is_read_with_index: bool) -> None:
+def test_a_deleted_wal_with_an_unsalted_commit_loses_nothing(bench: Bench, is_read_with_index: bool) -> None:
     bench.start("WAL")
     commit_without_salts(bench)
     if is_read_with_index:
@@ -268,7 +268,7 @@ def test_a_deleted_wal_with_an_unsalted_commit_causes_a_scan(bench: Bench, is_re
     bench.run(TOUCH.format(1))
     bench.run("close")
     assert bench.copy.source.wal.poll(deleted=True) is Continuity.UNPROVEN
-    bench.check(scans=True)
+    bench.check()
 
 
 def test_an_unsalted_commit_of_a_crashed_writer_is_discarded_as_sqlite_does(bench: Bench) -> None:
@@ -444,25 +444,16 @@ def test_a_whole_copy_without_locks_has_the_bytes_of_one_with_locks(bench: Bench
 
 def test_a_file_that_shrinks_and_grows_again_between_two_stable_polls_is_reread(bench: Bench, monkeypatch) -> None:
     """SQLite truncates the file after it has deleted the journal. That alone causes a scan, so the test hides it."""
-
-    def without_unlogged(activity: Activity) -> tuple[bool, bool, int]:
-        written, _, created = since(activity)
-        return written, False, created
-
-    since = Activity.since
-    monkeypatch.setattr(Activity, "since", without_unlogged)
     bench.start("DELETE", 200)
     bench.run("DELETE FROM games WHERE id > 20")
-
-    def vacuum_and_refill(block: int) -> None:
-        bench.copy.on_block = lambda block: None
-        Path(f"{bench.path}-journal").touch()  # so that the source has the journal of VACUUM open
-        assert bench.copy.source.poll()
-        bench.run(f"VACUUM; BEGIN EXCLUSIVE; {fill(100)}")
-        assert not bench.copy.source.poll()
-        bench.run("COMMIT")
-
-    bench.copy.on_block = vacuum_and_refill
+    bench.check()
+    monkeypatch.setattr(Activity, "abandon_log", lambda _: None)
+    Path(f"{bench.path}-journal").touch()  # so that the journal of VACUUM is caught
+    assert bench.copy.source.poll()
+    bench.copy.source._writes._activity._log.is_closed = False  # by `touch`
+    bench.run(f"VACUUM; BEGIN EXCLUSIVE; {fill(100)}")
+    assert not bench.copy.source.poll()
+    bench.run("COMMIT")
     bench.check()
 
 
@@ -536,17 +527,17 @@ def test_a_journal_that_is_created_during_a_poll_does_not_hide_a_missed_one(benc
     bench.restart()
     source = bench.copy.source
 
-    def begin_first(*arguments) -> bool:
+    def begin_first() -> Continuity:
         monkeypatch.undo()
         bench.run(f"BEGIN; {PLAY}", 1)
-        return source._follow_journal(*arguments)
+        return source._follow_wal()
 
-    with source.watched():
-        assert source.poll()
-        source.gap = False
-        bench.run(f"BEGIN; {PLAY}")
-        assert source.poll()
+    assert source.poll()
+    source.gap = False
+    bench.run(f"BEGIN; {PLAY}")
+    assert source.poll()
+    with activity._lock:  # the catcher comes too late
         bench.run(f"ROLLBACK; {TOUCH.format(1)}")
-        monkeypatch.setattr(source, "_follow_journal", begin_first)
-        assert source.poll()
-        assert source.gap
+    monkeypatch.setattr(source, "_follow_wal", begin_first)
+    assert source.poll() or source.poll()
+    assert source.gap

@@ -97,12 +97,8 @@ def test_commits_in_exclusive_mode_that_leave_the_change_counter_are_found(
     if in_scan:
         time.sleep(2 * TICK_NS / 1e9)
         bench.check()
-        with source.watched():
-            source.poll()
-            bench.check(scans=False)  # a scan would end the watch
-            series()
-    else:
-        series()
+        bench.check(scans=False)
+    series()
     bench.check()
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite import locks
+from node.ingest.sqlite import activity, locks
 from node.ingest.sqlite.unlocked_copy import FileSink
 from node.watch import database_copy, databases
 from protocol.errors import Code
@@ -125,7 +125,8 @@ def test_a_writer_that_never_pauses_is_not_blocked_and_the_delay_is_reported(ben
     write = FileSink.block
 
     def commit_first(*arguments) -> None:
-        bench.run(PLAY)  # raises SQLITE_BUSY if the reader has a lock
+        with activity._lock:  # so that no journal is caught
+            bench.run(PLAY)  # raises SQLITE_BUSY if the reader has a lock
         write(*arguments)
 
     monkeypatch.setattr(FileSink, "block", commit_first)
