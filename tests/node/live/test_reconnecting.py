@@ -107,8 +107,12 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     store.space = SimpleNamespace(require_local=lambda _: None)
     read_block = capture.Capture.block
 
+    locked = []
+
     def commit_first(*arguments) -> None:
         with activity._lock:
+            if locked:  # the snapshot may precede the commit during its last block
+                bench.passed = [bench.run("dump")]
             with suppress(*[sqlite3.OperationalError] * (mode == "DELETE")):  # this writer has no busy timeout
                 bench.run(TOUCH.format(1))
             bench.run("close")
@@ -117,7 +121,9 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     monkeypatch.setattr(capture.Capture, "block", commit_first)
     monkeypatch.setattr(capture, "PART_BYTES", 256 << 10)
     monkeypatch.setattr(tracker, "copy_in_use", None)
-    services = tracker.TrackerServices(store, bench.folder, lambda _: None, lambda: False, lambda _: True, lambda: None)
+    services = tracker.TrackerServices(
+        store, bench.folder, lambda _: None, lambda: False, lambda _: True, lambda: locked.append(True)
+    )
     with closing(tracker.Tracker(bench.path.name, False, services)) as reading:
         with pytest.raises(SourceBusyError):
             reading.take(is_requested=False, is_last_chance=False)
@@ -125,7 +131,7 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     assert store.written_bytes < 1.05 * bench.path.stat().st_size
     bench.copy.store = store
     bench.copy.digests = [*snapshot.needs, snapshot.index.digest]
-    assert bench.copy.dump() == bench.run("dump")
+    assert bench.copy.dump() in (*bench.passed, bench.run("dump"))
     bench.run(PLAY)  # the lock has ended
 
 
