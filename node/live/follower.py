@@ -296,8 +296,7 @@ class Follower:
             self.pacing.changed_at = began
             self.lag.changed()
             self._update_is_large(source.size)
-            is_unwanted = self.connection.is_open and not self.keep_wal
-            if not self.is_log and (tracker.needs_scan or is_unwanted):
+            if not self.is_log and (tracker.needs_scan or self.keep_wal != self.connection.is_open):
                 await self._in_thread(self._shared.quick, self._update_connection)
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
                 # The snapshot's records need space in the agent's own WAL.
@@ -403,7 +402,9 @@ class Follower:
         if parent is None:
             return None
         is_from_this_store = text_in(parent.meta, marks.STORE) == self._store_id
-        if is_from_this_store or has_sample or self.is_log:
+        # A vanished machine's last snapshot may be half sent, and must not be kept in place of a complete one.
+        can_be_compared = has_sample and self._context.core.streams.is_available(parent)
+        if is_from_this_store or can_be_compared or self.is_log:
             return parent
         return None
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from node.ingest.live import LiveStreams
 from node.ingest.sqlite import offline_copy, scheduler, shared_root
 from node.ingest.sqlite.database_state import Database, Failures
 from node.ingest.sqlite.scheduler import Ingested
@@ -154,6 +155,25 @@ def test_a_long_transaction_is_ingested_soon_after_its_commit(tmp_path: Path, mo
         monkeypatch.setattr(scheduler.SnapshotScheduler, "_copy_if_changed", looked)
         writer.tell("play")
         node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
+
+
+def test_a_whole_copy_ends_once_a_stream_replaces_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large database would otherwise be sent twice. A small one still needs its whole versions."""
+    is_stopped: list[bool] = []
+
+    def copy(*paths: Path, **options: Any) -> Any:
+        assert node.ingestor is not None
+        for replaces in (False, True):
+            monkeypatch.setattr(LiveStreams, "replaces", lambda *_, answer=replaces: answer)
+            node.ingestor.databases.cancel_whole_snapshot(STUDY)
+            is_stopped.append(options["stop"]())
+        return offline_copy.copy_in_use(*paths, **options)
+
+    monkeypatch.setattr(scheduler, "copy_in_use", copy)
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(until_then=lambda: len(is_stopped) == 2)
+    assert is_stopped == [False, True]
 
 
 def test_a_database_is_forgotten_when_its_directory_is_moved(node: Node) -> None:
