@@ -296,7 +296,7 @@ class Follower:
             self.pacing.changed_at = began
             self.lag.changed()
             self._update_is_large(source.size)
-            if not self.is_log and (tracker.needs_scan or self.keep_wal != self.connection.is_open):
+            if not self.is_log and self.keep_wal != self.connection.is_open:
                 await self._in_thread(self._shared.quick, self._update_connection)
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
                 # The snapshot's records need space in the agent's own WAL.

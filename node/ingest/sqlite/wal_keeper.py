@@ -22,6 +22,7 @@ import signal
 import sqlite3
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from urllib.parse import quote
 
@@ -130,19 +131,17 @@ class Keeper:
         self._checkpoint(self._name, closes=False)
         fcntl.lockf(self._database, fcntl.LOCK_UN, *SHARED)
         os.close(AGENT)
-        if not self._is_quiet:
+        stamp = stamp_of(self._wal_name)
+        if not self._is_quiet or stamp != self._wal_stamp:
             fcntl.lockf(self._index, fcntl.LOCK_UN, *CONNECTED)
-            self._wait_while_at_path(is_present=True)
-        if stamp_of(self._wal_name) == self._wal_stamp:
+            self._wait_while(lambda: is_at(self._database, self._name))
+        if stamp_of(self._wal_name) == stamp:
             self._checkpoint(self._name, closes=True)
 
-    def _wait_while_at_path(self, is_present: bool) -> None:
-        """Wait up to `quiet_seconds` while our database is at its path or, without `is_present`, while no file is."""
+    def _wait_while(self, condition: Callable[[], bool]) -> None:
+        """Wait while a condition on the directory's names holds, for at most `quiet_seconds`."""
         deadline = time.monotonic() + self._quiet_seconds
-        while time.monotonic() < deadline:
-            is_unchanged = is_at(self._database, self._name) if is_present else stamp_of(self._name) is None
-            if not is_unchanged:
-                return
+        while condition() and time.monotonic() < deadline:
             signal.sigtimedwait([signal.SIGIO], POLL_SECONDS)
 
     def _detach_wal(self) -> None:
@@ -158,12 +157,15 @@ class Keeper:
             open_exclusively(self._database, SHARED)
             with open(f"{new_path}-wal", "xb") as copy, open(self._wal, "rb", closefd=False) as wal:
                 shutil.copyfileobj(wal, copy)
-            fcntl.lockf(self._database, fcntl.LOCK_UN, *SHARED)
-            self._checkpoint(new_path, closes=True)
+                copy.flush()
+                os.fsync(copy)
         fcntl.lockf(self._database, fcntl.LOCK_UN, *SHARED)
-        self._wait_while_at_path(is_present=False)  # `mv` may be about to move the WAL too
+        # `mv` may be about to move the WAL too.
+        self._wait_while(lambda: stamp_of(self._name) is None and is_at(self._wal, self._wal_name))
         if is_at(self._wal, self._wal_name) and not is_at(self._database, self._name):
             os.truncate(f"/proc/self/fd/{self._wal}", 0)
+        fcntl.lockf(self._index, fcntl.LOCK_UN, *CONNECTED)
+        self._checkpoint(new_path, closes=True)
 
     def _checkpoint(self, path: str, closes: bool) -> None:
         """Copy the commits into the main file, which blocks no worker. With `closes`, a last close deletes the WAL.
