@@ -37,6 +37,7 @@ SYSTEM_FILES = (
 
 # Tests whose subject is a deadline in real time. They run one at a time, while no other test uses the cores.
 DEADLINE_TESTS: Table = {
+    "chaos/test_self_play_loop.py": ("test_a_notice_of_five_seconds_*",),
     "chaos/test_spot_soak.py": ("test_final_flushes_save_everything_that_fits_and_report_exactly_the_rest",),
     "deploy/test_spot_bootstrap.py": ("*",),
     "e2e/test_faults.py": ("test_the_flush_deadline_is_met_when_peers_accept_nothing",),

@@ -17,6 +17,7 @@ from protocol.retention.shrinking import data_bytes
 from protocol.values import Record
 
 PRUNE_SECONDS = 30.0
+FIRST_PRUNE_SECONDS = 4.0  # doubles each time; a new machine soon learns of its predecessor's snapshots
 POLICY = live_retention.LivePolicy()
 
 
@@ -30,14 +31,16 @@ class Pruner:
         self._retired = history.RetiredCounts(context, name)
         self._pruned_at = -math.inf
         self._hurried_at = -math.inf
+        self._interval_seconds = FIRST_PRUNE_SECONDS / 2
 
     def is_due(self, now: float) -> bool:
-        """Whether PRUNE_SECONDS have passed since the last pruning, or a loss of data has brought it forward."""
-        return now - self._pruned_at >= PRUNE_SECONDS
+        """Whether the interval has passed since the last pruning, or a loss of data has brought it forward."""
+        return now - self._pruned_at >= self._interval_seconds
 
     def schedule_next(self, now: float) -> None:
         """Start the interval until the next pruning. It is jittered, so that a node's files do not prune at once."""
         self._pruned_at = now + random.uniform(-2, 2)
+        self._interval_seconds = min(PRUNE_SECONDS, 2 * self._interval_seconds)
 
     def hurry_after_loss(self, before: Record | None, after: Record) -> None:
         """Make pruning due at once if a snapshot has lost half of the data, because pruning reports such a loss.
@@ -59,6 +62,8 @@ class Pruner:
         """
         context = self._context
         view = context.core.streams
+        if writer.head is not None:
+            await self._resets.preserve_predecessors(writer.head)
         protected = await history.protect(context, self._name)
         exempt = [*protected, *self._resets.snapshots_to_keep()]
         epochs = view.epochs(self._name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -262,7 +263,7 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
         names = {  # if a file and a directory share a name, the agent sends the newer one
             row["name"]
             for row in client.rows("ls", glob=f"{escape(prefix)}*")
-            if row["state"] == "live" and not row.get("set_apart_from") and not is_incomplete(row["name"])
+            if row["state"] == "live" and not _is_conflict_copy(row) and not is_incomplete(row["name"])
         }
         if not names:
             raise CommandError(f"there is no artifact below {prefix}; `spore ls` lists them", code=Code.NOT_FOUND)
@@ -278,6 +279,11 @@ def _save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
                     write_file(path, incoming.blocks(), incoming.header["mode"])
                     files += 1
     return {"files": files, "size": size}
+
+
+def _is_conflict_copy(row: dict[str, Any]) -> bool:
+    """Whether a version has lost a conflict. `NAME~<time>` has not: it has the rows of a database before its reset."""
+    return bool(row.get("set_apart_from")) and not re.search(r"~\d{8}T\d{6}Z", row["name"])
 
 
 def sync_folder(folder: Path) -> None:
