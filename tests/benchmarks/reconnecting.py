@@ -33,7 +33,7 @@ PATH, NAME = "games/play.db", "game/a/games/play.db"
 GAME_SECONDS = 0.2
 NOTICE_SECONDS = 5
 BURST_SECONDS, WARM_UP_SECONDS = 2.0, 0.5
-SEARCHED_BYTES_MAX = 32 << 20  # of the end of a file, where the new pages are
+SEARCHED_BYTES_MAX = 32 << 20  # only the end of a larger file is searched, because the new pages are there
 ALONE_MIB_MAX = 256  # the cost of an append hardly depends on the size
 REPORT_SECONDS = 0.5  # a worker has printed a game by then
 
