@@ -10,7 +10,7 @@ BATCH_SECONDS = 0.7  # between snapshots of a database: half of this, and the tr
 LOG_BATCH_SECONDS = 5.0
 SNAPSHOTS_PER_SECOND = 8.0  # for all files of a node together: each costs the fleet about 40 ms of CPU time
 SCAN_SHARE_MAX = 0.05  # the share of a core for all full scans of a node; the agent then stays within a tenth
-SCAN_CREDIT_SECONDS = 20.0  # of unused pauses, so that a rare gap gets its scan at once
+SCAN_CREDIT_SECONDS = 20.0  # unused pauses count up to this, so that a rare gap gets its scan at once
 SCANNING_SECONDS = 60.0  # a file counts among those that divide this share for so long after its last scan
 POLL_FRAMES = 200  # the WAL is read about this often, well before the writer restarts it after 1,000 frames
 POLL_SECONDS_MIN = 0.01
@@ -71,5 +71,5 @@ class Pacing:
     def delay_next_scan(self, began: float, cpu_seconds: float, scanning_files: int) -> None:
         """Postpone the next full scan, so that the scans of all files together take SCAN_SHARE_MAX of a core."""
         self.scan_due_at = max(self.scan_due_at, began - SCAN_CREDIT_SECONDS)
-        self.scan_due_at = min(self.scan_due_at, began)  # a requested scan leaves no debt behind
+        self.scan_due_at = min(self.scan_due_at, began)  # the pauses of requested scans do not add up
         self.scan_due_at += cpu_seconds * scanning_files / SCAN_SHARE_MAX

@@ -50,7 +50,7 @@ from storage.portable.sqlite_files import remove_database
 UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
 LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
 VERIFY_SECONDS = 3600.0  # between full scans of a changing file, which find writes that bypassed SQLite
-MISSED_LOG_WEIGHT = 0.1  # of a scan's cost while logs are caught: it ends the lag, so it may take half a core
+MISSED_LOG_WEIGHT = 0.1  # scales a scan's cost while logs are caught, so that such scans may take half a core
 OPENERS_SECONDS = 5.0  # between checks that the writer of a database on a shared root is still on this host
 QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
 QUERY_AGAIN_SECONDS = 0.05
