@@ -53,7 +53,7 @@ def test_a_lag_of_a_minute_on_a_guest_raises_one_alert_and_an_idle_database_none
         add_guest_with_old_certificate(fleet, "guest")
         fleet.start("guest")
         create(fleet.nodes["a"].root / "games/idle.db", 9)
-        fleet.spore("a", "wait", "game/a/games/idle.db")
+        fleet.spore("a", "wait", "game/a/games/idle.db", "--copies", "2")
         create(tmp_path / "study/play.db", 1)
         fleet.spore("guest", "watch", str(tmp_path / "study"), "--name", "study")
         fleet.kill("b")
