@@ -78,6 +78,7 @@ class Loop:
 
     def durable_games(self, host: str) -> set[bytes]:
         games = set(self.workers[host].games())
+        self.fleet.until(lambda: self.fleet.where(host, f"game/{host}/{GAMES}"), "it is known", GENEROUS_SECONDS)
         self.fleet.spore(host, "wait", f"game/{host}/{GAMES}", "--copies", "2")
         return games
 

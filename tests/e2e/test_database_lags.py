@@ -10,7 +10,7 @@ import pytest
 
 from node.demo.local_fleet import free_ports
 from tests.e2e.test_alerts import add_guest_with_old_certificate
-from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.agents import GENEROUS_SECONDS, durable, running
 from tests.support.self_play import Workers, create
 from tests.support.webhooks import Webhook, write_settings
 
@@ -53,7 +53,7 @@ def test_a_lag_of_a_minute_on_a_guest_raises_one_alert_and_an_idle_database_none
         add_guest_with_old_certificate(fleet, "guest")
         fleet.start("guest")
         create(fleet.nodes["a"].root / "games/idle.db", 9)
-        fleet.spore("a", "wait", "game/a/games/idle.db", "--copies", "2")
+        durable(fleet, "a", "game/a/games/idle.db")
         create(tmp_path / "study/play.db", 1)
         fleet.spore("guest", "watch", str(tmp_path / "study"), "--name", "study")
         fleet.kill("b")
