@@ -14,8 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from node.ingest.log_source import LogSource
-from node.ingest.pages import RETRY_SECONDS, Outcome, PageReader
-from node.ingest.sqlite import locks
+from node.ingest.pages import Outcome, PageReader
 from node.ingest.sqlite.header import SCHEMA_COOKIE, used_meta
 from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import (
@@ -33,11 +32,9 @@ from node.ingest.sqlite.snapshot import (
     SnapshotFailedError,
     SourceBusyError,
     SourceDamagedError,
-    close_between_copies,
 )
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS
-from node.ingest.sqlite.wal import open_file
 from node.live import marks
 from node.live.capture import Capture, Snapshot
 from protocol.composites import Meta
@@ -50,6 +47,8 @@ from storage.portable.sqlite_files import remove_database
 UNASKED_SECONDS = 0.25  # for an attempt that nobody waits for
 LOCKED_SECONDS_MAX = 5.0  # a database that stays locked longer is in exclusive mode, or its writer has crashed
 VERIFY_SECONDS = 3600.0  # between full scans of a changing file, which find writes that bypassed SQLite
+VERIFY_PAGES_MAX = 2048  # compared with each snapshot of a database, in place of those scans
+BLOCK_SECONDS = (3.0, 4.0, 60.0)  # for each scan under a lock; Python's default busy timeout is 5 s
 MISSED_LOG_WEIGHT = 0.1  # scales a scan's cost while logs are caught, so that such scans may take half a core
 OPENERS_SECONDS = 5.0  # between checks that the writer of a database on a shared root is still on this host
 QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
@@ -95,6 +94,7 @@ class Tracker:
         self._failing_since: float | None = None
         self._schema_cookie = b""  # at the last call of `has_new_schema`
         self._scanned_at = -math.inf
+        self._next_verified_page = 0
         self._local_writer_seen_at = -math.inf
 
     def close(self) -> None:
@@ -125,6 +125,8 @@ class Tracker:
         verify_seconds = 2 * VERIFY_SECONDS if is_requested else VERIFY_SECONDS  # a preemption notice is short
         if began_at - self._scanned_at > verify_seconds:
             self.source.gap = True  # forces a full scan, which finds writes that bypassed SQLite
+        elif isinstance(self.source, DatabaseSource):
+            self._verify_next_pages(began_at)
         needed_scan = self.needs_scan
         gaps_before = self._reader.gaps
         self.scan_seconds = None
@@ -142,6 +144,17 @@ class Tracker:
         if snapshot is None:
             return None
         return replace(snapshot, meta=meta)
+
+    def _verify_next_pages(self, now: float) -> None:
+        """Spread the periodic scan over the snapshots, so that it delays no commit of a busy database."""
+        pages = max(1, self.source.size // self.source.page_bytes)
+        seconds_per_page = VERIFY_SECONDS / pages
+        due = int((now - self._scanned_at) / seconds_per_page)
+        first = self._next_verified_page % pages
+        count = min(due, VERIFY_PAGES_MAX, pages - first)
+        self.source.changed.update(range(first, first + count))
+        self._next_verified_page = first + count
+        self._scanned_at += count * seconds_per_page
 
     def _note_scan(self, began_at: float, cpu_seconds: float, stored_bytes: int) -> None:
         """Note the cost of a full scan, by which the follower postpones the next one.
@@ -188,24 +201,18 @@ class Tracker:
     def _read_under_lock(self) -> int:
         """As the last resort, finish the scan under a read lock, and return the file's size.
 
-        In WAL mode, the lock only keeps the WAL. Otherwise, commits wait for one scan. A WAL that restarts too fast
-        even then needs a read transaction, and so a copy through SQLite.
+        Another process holds the lock, and releases it in time even if the agent is paused. A WAL that restarts too
+        fast even under the lock needs a read transaction, and so a copy through SQLite.
         """
         stop = self._services.stop
         self._services.on_lock()
-        fd = open_file(f"{self._path}")
-        try:
+        for block_seconds in BLOCK_SECONDS:
             with closing(IdleConnection()) as connection:
-                connection.update(fd, f"{self._path}", is_wanted=True)
-                deadline = time.monotonic() + ATTEMPT_SECONDS
-                while not (connection.is_wal_mode or locks.try_read_lock(fd, locks.SHARED)):
-                    if time.monotonic() > deadline:
-                        break
-                    time.sleep(RETRY_SECONDS)
+                connection.lock_for_scan(f"{self._path}", block_seconds)
                 if self._reader.read(UNASKED_SECONDS, stop) is Outcome.DONE:
                     return self._reader.size
-        finally:
-            close_between_copies(fd, os.fstat(fd))
+                if connection.is_open:
+                    break  # a longer lock would not help
         try:
             return self._read_whole_copy(partial(copy_in_use, stop=stop))
         except (SourceDamagedError, SnapshotFailedError) as error:  # a writer can tear a copy of a closed database

@@ -74,6 +74,7 @@ class Activity:
         self._deleted: list[Log] = []  # still to be read
         self._evidence = Evidence()
         self._was_written = False
+        self._was_index_resized = False
         self._is_disturbed = False  # during this poll, by an event that the poll may have seen only in part
         self.has_ended = False
         self.folder_watch = 0
@@ -112,6 +113,14 @@ class Activity:
             self._is_disturbed &= not begins_poll
             return was_written
 
+    def was_index_resized(self) -> bool:
+        """Return whether the wal-index was truncated or extended since the last call. Mapped writes have no event."""
+        with _lock:
+            self._catcher.dispatch()
+            was_resized = self._was_index_resized
+            self._was_index_resized = False
+            return was_resized
+
     def take_evidence(self) -> Evidence | None:
         """End an interval at a stable poll. Return None if a log came or went during the poll, which is then void."""
         with _lock:
@@ -130,6 +139,8 @@ class Activity:
     def note(self, mask: int, name: str) -> None:
         """Apply one event of the directory. An event without a name means that others may be lost."""
         log = self._log
+        if name in (f"{self._name}-shm", "") and not mask & inotify.IN_CLOSE_WRITE:
+            self._was_index_resized = True
         if name in self._log_names:
             self._note_log_event(mask, name)
         elif name in (self._name, "") and not mask & inotify.IN_CLOSE_WRITE:

@@ -14,6 +14,7 @@ from node.ingest.sqlite.header import HEADER_BYTES, is_wal_mode
 
 QUIET_SECONDS = 4.5  # then a checkpoint lets the WAL restart, so the follower must have read it long before
 IDLE_SECONDS = 120.0  # then the WAL is released, and the next commit costs a full scan
+PAUSE_SECONDS = 0.5  # replaces both for one scan, because the program may have closed the database for good
 ANSWER_SECONDS = 2.0  # for taking or releasing the lock; a program in exclusive mode never admits it
 SMALL_BYTES_MAX = 1 << 20  # a scan of such a database costs less than a process
 
@@ -39,12 +40,17 @@ class IdleConnection:
         status = os.fstat(fd)
         if is_wanted and self.is_wal_mode and status.st_size > SMALL_BYTES_MAX:
             with suppress(OSError):  # full scans still find the changes
-                self._open(path, status)
+                self._open(path, status, (QUIET_SECONDS, IDLE_SECONDS, 0))
 
-    def _open(self, path: str, status: os.stat_result) -> None:
+    def lock_for_scan(self, path: str, block_seconds: float) -> None:
+        """Keep the WAL until the workers pause. In another journal mode, block commits for at most `block_seconds`."""
+        with suppress(OSError):  # the scan does not rely on the lock
+            self._open(path, os.stat(path), (PAUSE_SECONDS, PAUSE_SECONDS, block_seconds))
+
+    def _open(self, path: str, status: os.stat_result, seconds: tuple[float, float, float]) -> None:
         """Start the process, and wait until it has locked the database."""
         folder, name = os.path.split(path)
-        numbers = (status.st_uid, status.st_gid, QUIET_SECONDS, IDLE_SECONDS)
+        numbers = (status.st_uid, status.st_gid, *seconds)
         command = [sys.executable, "-I", "-S", wal_keeper.__file__, name, *map(str, numbers)]
         ours, theirs = socket.socketpair()
         with theirs:

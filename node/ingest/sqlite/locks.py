@@ -79,15 +79,6 @@ def try_lock(fd: int, lock: LockRange) -> bool:
     return True
 
 
-def try_read_lock(fd: int, lock: LockRange) -> bool:
-    """Lock a range for reading until the descriptor is closed. Return False at once if a writer has locked it."""
-    try:
-        fcntl.fcntl(fd, F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, lock.start, lock.length, 0))
-    except BlockingIOError:
-        return False
-    return True
-
-
 def _write_lock_request(lock: LockRange) -> bytes:
     """Return the `struct flock` for a write lock on a range. Open file description locks require a process id of 0."""
     return _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, lock.start, lock.length, 0)

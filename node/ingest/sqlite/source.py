@@ -64,10 +64,10 @@ class DatabaseSource:
 
         self.replaced = False  # another file has taken the path; the caller resets this
         self.has_caught_log = False  # a deleted log was read; the caller resets this
-        self.wal = WalFollower(path, self.changed, opener)
+        self._writes = WriteMonitor()
+        self.wal = WalFollower(path, self.changed, opener, self._writes.may_have_new_index)
         self._fd = -1
         self._inode = 0
-        self._writes = WriteMonitor()
         self._interval = _Interval()
 
     def close(self) -> None:

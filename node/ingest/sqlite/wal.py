@@ -202,7 +202,14 @@ class _Checked:
 class WalFollower:
     """Follows one `-wal` file through its generations, and adds the pages of each commit to `changed`."""
 
-    def __init__(self, database: str, changed: PageSet, opener: Opener = open_file) -> None:
+    def __init__(
+        self,
+        database: str,
+        changed: PageSet,
+        opener: Opener = open_file,
+        may_have_new_index: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._may_have_new_index = may_have_new_index
         self._changed = changed
         self._index = WalIndex(f"{database}-shm", opener)
         self._checked = _Checked()
@@ -305,7 +312,9 @@ class WalFollower:
         self._checked.has_unproven_end = False
 
         before = self._index.balance
-        if index is not None:
+        if self._may_have_new_index():  # the same process may have reconnected, even after `index` was read
+            self._index.balance = None
+        elif index is not None:
             balance = CommitBalance(index.process, (index.commits - self._total_commits) & WORD_MASK)
             self._index.balance = balance
             is_same_process = before is not None and index.process > 0 and before.process == index.process

@@ -8,6 +8,8 @@ whose first read would run a recovery under exclusive locks:
 - CONNECTED, on the wal-index, keeps each next connection from rebuilding the index (`unixLockSharedMemory` in
   os_unix.c). A rebuilt index does not know of earlier checkpoints, so the WAL would never restart.
 
+It also holds the lock for a scan of last resort, in any journal mode.
+
 It is a separate process so that it ends its work properly while the agent is paused, and after the agent is killed.
 Its working directory is the database's. Its standard input is a socket, which the agent closes to end it.
 """
@@ -72,12 +74,13 @@ class Keeper:
         self._wal_stamp: tuple[int, int] | None = None
         self._is_quiet = False  # the WAL has been unchanged for `quiet_seconds`, and has had its checkpoint
 
-    def run(self) -> None:
+    def run(self, block_seconds: float) -> None:
         self._lock_database()
-        if os.pread(self._database, 1, 18) != b"\2":
-            return  # it has left WAL mode, so the lock would block its commits
         self._unproven_index = stamp_of(self._index_name)
         os.write(AGENT, b"\n")
+        if os.pread(self._database, 1, 18) != b"\2":  # outside WAL mode, the lock blocks commits
+            select.select([AGENT], [], [], block_seconds)
+            return
         self._hold()
         if self._index < 0:
             return  # no program has used the database
@@ -187,7 +190,7 @@ class Keeper:
             os._exit(0)
 
 
-def main(name: str, user: str, group: str, quiet_seconds: str, idle_seconds: str) -> None:
+def main(name: str, user: str, group: str, quiet_seconds: str, idle_seconds: str, block_seconds: str) -> None:
     # A service manager sends SIGTERM to all processes at once, but the agent's final flush still needs the WAL.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO, signal.SIGTERM])
     with suppress(OSError):  # without SIGIO, the next poll notices a rename
@@ -197,7 +200,7 @@ def main(name: str, user: str, group: str, quiet_seconds: str, idle_seconds: str
         os.setgid(int(group))
         os.setuid(int(user))
     os.umask(~os.lstat(name).st_mode & 0o777)
-    Keeper(name, float(quiet_seconds), float(idle_seconds)).run()
+    Keeper(name, float(quiet_seconds), float(idle_seconds)).run(float(block_seconds))
 
 
 if __name__ == "__main__":

@@ -34,6 +34,10 @@ class WriteMonitor:
             return Evidence(has_missed_log=True)
         return self._activity.take_evidence()
 
+    def may_have_new_index(self) -> bool:
+        """Whether a first connection may have truncated and rebuilt the wal-index since the last call."""
+        return self._activity is None or self._activity.was_index_resized()
+
     def was_written(self, fd: int, *, begins_poll: bool = False) -> bool:
         """Return whether a write to the database file since the last call cannot be ruled out.
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
 import sqlite3
+import struct
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from node.ingest.sqlite import activity
+from node.ingest.sqlite import activity, idle_connection, locks
 from node.ingest.sqlite.snapshot import SourceBusyError
 from node.live import capture, tracker
 from node.live.pacing import Pacing
@@ -25,6 +27,13 @@ def start(bench: Bench, mode: str) -> None:
     bench.start(mode, rows=1_200)
     bench.run("close")
     bench.copy.snapshot()
+
+
+def tracking(bench: Bench, store: MemoryStore, on_lock=lambda: None) -> closing[tracker.Tracker]:
+    store.store = SimpleNamespace(root=bench.folder)
+    store.space = SimpleNamespace(require_local=lambda _: None)
+    services = tracker.TrackerServices(store, bench.folder, lambda _: None, lambda: False, lambda _: True, on_lock)
+    return closing(tracker.Tracker(bench.path.name, False, services))
 
 
 def begin(bench: Bench, sql: str) -> None:
@@ -102,9 +111,6 @@ def test_the_wal_of_a_crash_does_not_explain_a_restored_backup(bench: Bench) -> 
 @MODES
 def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, monkeypatch, mode: str) -> None:
     start(bench, mode)
-    store = MemoryStore(bench.folder)
-    store.store = SimpleNamespace(root=bench.folder)
-    store.space = SimpleNamespace(require_local=lambda _: None)
     read_block = capture.Capture.block
 
     locked = []
@@ -121,10 +127,10 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     monkeypatch.setattr(capture.Capture, "block", commit_first)
     monkeypatch.setattr(capture, "PART_BYTES", 256 << 10)
     monkeypatch.setattr(tracker, "copy_in_use", None)
-    services = tracker.TrackerServices(
-        store, bench.folder, lambda _: None, lambda: False, lambda _: True, lambda: locked.append(True)
-    )
-    with closing(tracker.Tracker(bench.path.name, False, services)) as reading:
+    monkeypatch.setattr(tracker, "BLOCK_SECONDS", (600,))
+    monkeypatch.setattr(idle_connection, "PAUSE_SECONDS", idle_connection.QUIET_SECONDS)
+    store = MemoryStore(bench.folder)
+    with tracking(bench, store, lambda: locked.append(True)) as reading:
         with pytest.raises(SourceBusyError):
             reading.take(is_requested=False, is_last_chance=False)
         snapshot = reading.take(is_requested=False, is_last_chance=True)
@@ -133,6 +139,48 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     bench.copy.digests = [*snapshot.needs, snapshot.index.digest]
     assert bench.copy.dump() in (*bench.passed, bench.run("dump"))
     bench.run(PLAY)  # the lock has ended
+
+
+@MODES
+def test_the_lock_of_the_last_resort_ends_while_the_agent_is_paused(bench: Bench, monkeypatch, mode: str) -> None:
+    start(bench, mode)
+
+    def pause(*_) -> tracker.Outcome:
+        bench.run(f"PRAGMA busy_timeout=60000; {PLAY}")
+        bench.run("close")
+        with bench.path.open("rb") as file:
+            until(lambda: not locks.is_known_locked(file.fileno(), locks.SHARED))
+        return tracker.Outcome.DONE
+
+    monkeypatch.setattr(tracker.PageReader, "read", pause)
+    with tracking(bench, MemoryStore(bench.folder)) as reading:
+        reading._read_under_lock()
+
+
+def test_the_commit_count_of_a_rebuilt_index_proves_nothing(bench: Bench) -> None:
+    start(bench, "WAL")
+    with bench.path.open("rb") as file:  # this lock keeps the WAL and its index, like SQLITE_FCNTL_PERSIST_WAL
+        fcntl.fcntl(file, locks.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, 0, *locks.SHARED, 0))
+        bench.run(PLAY)
+        bench.check()
+        bench.run("close")
+        bench.run(f"{TOUCH.format(1)}; PRAGMA wal_checkpoint(TRUNCATE); {PLAY}")
+        bench.check()
+
+
+def test_a_write_that_bypasses_sqlite_is_found_without_a_full_scan(bench: Bench) -> None:
+    bench.start("WAL", rows=1_200)
+    bench.run(f"PRAGMA wal_checkpoint(TRUNCATE); {TOUCH.format(1)}")
+    with tracking(bench, MemoryStore(bench.folder)) as reading:
+        reading.take(is_requested=True, is_last_chance=False)
+        with bench.path.open("r+b") as file:
+            file.seek(-8, 2)
+            file.write(b"bypassed")
+        for _ in range(2):
+            reading._scanned_at -= 0.6 * tracker.VERIFY_SECONDS
+            snapshot = reading.take(is_requested=False, is_last_chance=False)
+            assert reading.scan_seconds is None
+        assert snapshot is not None
 
 
 def test_only_frequent_scans_are_postponed() -> None:
