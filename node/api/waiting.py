@@ -9,7 +9,9 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.backup import back_up_version
 from node.api.lookup import ask_core, newest_of
+from node.api.snapshots import newest_record
 from node.ipc.errors import ApiError
+from node.live.marks import LARGE_MARK
 from node.streams.writer import StreamError, wait_for_copies
 from node.watch.shares.registry import pause_after
 from protocol import events as e
@@ -19,6 +21,8 @@ from protocol.names import called, is_composite
 from protocol.shares.records import is_shared
 from protocol.streams.durability import Demand
 from protocol.values import Record
+
+STREAM_POLL_SECONDS = 0.5
 
 
 async def snapshot_if_watched(agent: Agent, name: str, seconds: float) -> dict[str, Reason]:
@@ -45,9 +49,27 @@ async def wait_for_version(agent: Agent, record: Record, copies: int, domains: i
             if newest.order <= record.order or 0 < until_ms <= agent.now_ms():
                 raise ApiError(reason_of(error)) from error
             record = newest
-    answer = await ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
+    asking = asyncio.create_task(
+        ask_core(agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
+    )
+    try:
+        while not asking.done():
+            await asyncio.wait([asking], timeout=STREAM_POLL_SECONDS)
+            if index := _replacing_snapshot(agent, record):
+                return await wait_for_version(agent, index, copies, domains, until_ms)
+    finally:
+        asking.cancel()
+    answer = asking.result()
     stored = answer.record or record
     return {"name": stored.name, "digest": stored.digest.hex(), "copies": answer.copies, "durable": answer.durable}
+
+
+def _replacing_snapshot(agent: Agent, version: Record) -> Record | None:
+    """Return a later snapshot of a file that has only its stream now. The whole version may never get its copies."""
+    newest = newest_record(agent, version.name)
+    if newest is None or newest.origin != version.origin or newest.order <= version.order:
+        return None
+    return newest if LARGE_MARK in newest.meta else None
 
 
 async def _wait_for_save(agent: Agent, name: str, copies: int, domains: int, until_ms: int) -> r.Wait:

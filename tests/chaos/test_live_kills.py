@@ -22,7 +22,6 @@ from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.random_writer import MODES, WrittenDatabase
 
 KILLS, SEED = int(os.environ.get("LIVE_KILLS", "1000")), int(os.environ.get("LIVE_SEED", "1"))
-FIRST_COPY_SECONDS = 10.0  # for one attempt, which is repeated
 KINDS = {"kinds": {"kept": {"paths": ["games/kept.db"], "namespace": "node", "keep_wal": True}}}
 STYLES = {**MODES, "kept": "WAL"}  # "reopened" reconnects without `keep_wal`, and "kept" with it
 
@@ -35,14 +34,14 @@ class Database(WrittenDatabase):
         self.fleet, self.relative, self.name = fleet, f"games/{style}.db", f"{kind}/a/games/{style}.db"
         super().__init__(fleet.nodes["a"].root / self.relative, fleet.folder, style, mode, ballast_mib, pause=0.2)
         self.acknowledged = -1
+        self.is_huge = ballast_mib > 1000  # its first copy may time out on a busy machine
 
     def acknowledge(self) -> bool:
         committed = self.last_commit()
-        seconds = FIRST_COPY_SECONDS if self.acknowledged < 0 else GENEROUS_SECONDS
         try:
-            self.fleet.ask("a", "wait", name=self.name, copies=2, timeout_seconds=seconds)
+            self.fleet.ask("a", "wait", name=self.name, copies=2, timeout_seconds=GENEROUS_SECONDS)
         except CommandError as error:
-            is_first_copy = error.code == "timeout" and self.acknowledged < 0  # a gigabyte on a busy machine
+            is_first_copy = error.code == "timeout" and self.acknowledged < 0 and self.is_huge
             if error.code not in ("file_in_use", "not_found") and not is_first_copy:  # the writer was in a transaction
                 raise
             return False
