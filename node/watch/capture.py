@@ -7,6 +7,7 @@ The copy of an unfinished file never displaces a version that its program closed
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat
 import time
@@ -95,6 +96,7 @@ class Capture:
         self.settings = settings
         self.files.settings = settings
         self.files.lost = lost_parts
+        self.pacing.followed_due_at = math.inf
 
     def end_update(self, pending: Collection[str]) -> None:
         """Free the state of the files and databases that are no longer written, so that memory stays bounded."""
@@ -141,10 +143,14 @@ class Capture:
         if is_paced:
             why = self.databases.trouble(path) or PACED
             self.pacing.begin_copy(path, database.status.st_size, why, settings)
+        began = time.monotonic()
+        cpu_began = time.thread_time()
         try:
             entry = self.databases.store(database, self.files.reusable_entry(path), settings.urgent, settings.stop)
         except SnapshotError:
             raise Deferred(self.databases.trouble(path), settings.live_seconds) from None
+        if is_paced and self.databases.is_followed(path):
+            self.pacing.note_followed(path, entry.size, began, time.thread_time() - cpu_began, settings)
         return Captured(entry)
 
     def _read_file(self, fd: int, path: str, status: os.stat_result, is_checked: bool) -> Captured:

@@ -12,11 +12,14 @@ from contextlib import closing
 from node.ingest.pages import Outcome, PageReader
 from node.ingest.sqlite.snapshot import SnapshotFailedError
 from node.ingest.sqlite.source import DatabaseSource
-from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS, FileSink
+from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS, REGION_BYTES, FileSink
 from node.ingest.sqlite.wal import Opener
 from node.live.tracker import UNASKED_SECONDS, VERIFY_SECONDS
-from node.watch.deltas import Hashes
+from node.watch.content import BLOCK_BYTES
+from node.watch.deltas import Hashes, hashes_of
 from storage.blobstore.blobstore import BlobStore
+
+assert REGION_BYTES == BLOCK_BYTES, "the regions of the sink are the blocks that are hashed"
 
 
 class DatabaseCopy:
@@ -32,7 +35,7 @@ class DatabaseCopy:
         self._sink = FileSink(self.fd)
         self._reader = PageReader(self.source, self._sink)
         self._verified_at = time.monotonic()  # when all pages were last compared
-        self.hashes: Hashes | None = None  # the caller sets them, and they are reset when the content changes
+        self._hashes: Hashes | None = None  # of the copy before the writes that the sink remembers
 
     def update(self, urgent: bool, stop: Callable[[], bool]) -> Outcome:
         """Bring the copy to the database's newest commit. It is consistent only if the outcome is DONE.
@@ -43,8 +46,6 @@ class DatabaseCopy:
         if time.monotonic() - self._verified_at > VERIFY_SECONDS:
             self.source.gap = True  # makes the reader compare all pages
             self._verified_at = time.monotonic()
-        writes_before = self._sink.writes
-        size_before = self._reader.size
         try:
             with closing(self.source):
                 self.source.poll()
@@ -55,9 +56,21 @@ class DatabaseCopy:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             raise SnapshotFailedError("the agent's disk is full; free some space") from None
-        has_changed = self._sink.writes != writes_before or self._reader.size != size_before
-        if has_changed:
-            self.hashes = None
         if outcome is Outcome.DONE:
             os.ftruncate(self.fd, self._reader.size)
         return outcome
+
+    def hashes(self, listed: Hashes | None) -> Hashes:
+        """Hash the copy. Call it after each update that is DONE. A new copy takes its page size from `listed`."""
+        hashes = self._hashes
+        self._hashes = None  # in case a read fails
+        size = self._reader.size
+        written = self._sink.written
+        if hashes is None:
+            hashes = hashes_of(self.fd, size, listed)
+        elif written or size != hashes.size:
+            common_blocks = min(size, hashes.size) // BLOCK_BYTES
+            hashes = hashes_of(self.fd, size, hashes, set(range(common_blocks)) - written)
+        written.clear()
+        self._hashes = hashes
+        return hashes

@@ -166,6 +166,10 @@ class Databases:
             self._failures[database.path] = _Failure(reason_of(error), failing_since)
             raise
 
+    def is_followed(self, path: str) -> bool:
+        """Whether a database has a private copy, so that the next `store` can read only its changes."""
+        return path in self._copies
+
     def trouble(self, path: str) -> Reason:
         """Return why the last `store` of a database failed and for how long that has been so, or NO_REASON."""
         failure = self._failures.get(path)
@@ -213,9 +217,7 @@ class Databases:
             raise NoPauseError(NO_PAUSE)
         if outcome is Outcome.LOCKED:
             return self._store_during_pause(files, entry, old, LOCAL_QUIET_SECONDS)
-        if copy.hashes is None:
-            copy.hashes = self._hash_pages(copy.fd, old)
-        return self._store_pages(copy.fd, copy.hashes, entry, old)
+        return self._store_pages(copy.fd, copy.hashes(self._known_hashes(old)), entry, old)
 
     def _new_copy(self, path: str) -> DatabaseCopy:
         """Create an empty private copy of a database. Its first update reads the whole file."""
@@ -236,7 +238,7 @@ class Databases:
         try:
             copy_files(files, before, temp_file, wal_may_grow=True)
             with temp_file.open("rb") as file:
-                hashes = self._hash_pages(file.fileno(), old)
+                hashes = deltas.hashes_of(file.fileno(), temp_file.stat().st_size, self._known_hashes(old))
                 return self._store_pages(file.fileno(), hashes, entry, old)
         except InUseElsewhereError:
             raise NoPauseError(NO_PAUSE) from None
@@ -254,10 +256,6 @@ class Databases:
             if (hashes.text, hashes.size) == (entry.text, entry.size):
                 return hashes
         return None
-
-    def _hash_pages(self, fd: int, old: Entry | None) -> Hashes:
-        """Hash a private copy, in pages that can be compared with those of the entry `old`."""
-        return deltas.hashes_of(fd, os.fstat(fd).st_size, self._known_hashes(old))
 
     def _store_pages(self, fd: int, hashes: Hashes, entry: Entry, old: Entry | None) -> Entry:
         """Store the pages of a private copy that differ from the entry `old`, and return `entry` with that content.

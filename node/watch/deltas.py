@@ -7,7 +7,7 @@ needed to bound the number of extents, the number of parts, and the replaced byt
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from typing import NamedTuple, TypeVar
 
@@ -38,16 +38,21 @@ class Hashes(NamedTuple):
     pages: bytes
 
 
-def hashes_of(fd: int, size: int, earlier: Hashes | None) -> Hashes:
+def hashes_of(fd: int, size: int, earlier: Hashes | None, unchanged: Container[int] = ()) -> Hashes:
     """Hash a file that does not change, in pages that can be compared with the earlier ones if possible.
 
-    `plan` compares the page hashes of two states, so that only the changed pages are stored.
+    `plan` compares the page hashes of two states, so that only the changed pages are stored. The blocks whose numbers
+    are in `unchanged` keep their earlier page hashes. They are still read, because an entry needs the whole hash.
     """
     page_bytes = _page_bytes_for(size, earlier)
     whole = blake3()
     pages = bytearray()
-    for block in blocks(fd, 0, size):
+    for number, block in enumerate(blocks(fd, 0, size)):
         whole.update(block)
+        if earlier is not None and earlier.page_bytes == page_bytes and number in unchanged:
+            start = len(pages)
+            pages += earlier.pages[start : start + BLOCK_BYTES // page_bytes * HASH_BYTES]
+            continue
         for at in range(0, len(block), page_bytes):
             pages += blake3(block[at : at + page_bytes]).digest(HASH_BYTES)
     return Hashes(whole.hexdigest(), size, page_bytes, bytes(pages))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Collection
 from typing import NamedTuple
@@ -12,7 +13,10 @@ from node.watch.settings import Settings
 from protocol.errors import Reason
 
 OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unless it is a checkpoint
-BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file or live database is reread
+BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file is reread
+FOLLOWED_BYTES_MIN = 16 << 20  # a smaller database, such as one of metrics, is paced like a log
+FOLLOWED_SPEEDUP = 4  # a larger one is copied up to this many times as often
+COST_FACTOR = 3  # such copies take at most a third of a core together
 LIVE_SECONDS = 600.0  # such a file is polled until it has not changed for this long
 FAILED_READ_FACTOR = 3  # a path whose reads keep failing takes at most a quarter of the time
 PAUSE_SECONDS_MIN = 0.5  # a shorter pause after a failed read would save little, and could delay a save
@@ -29,6 +33,8 @@ class Pacing:
 
     def __init__(self) -> None:
         self.next_copy_at: dict[str, float] = {}  # each update polls these files, because a write sends no event
+        self._cost_seconds: dict[str, float] = {}  # of the last copy of each large database
+        self.followed_due_at = math.inf  # the next copy of the large databases that the last update has copied
         self._open_since: dict[str, float] = {}
         self._failed_reads: dict[str, _FailedRead] = {}  # the last read of each pending file or checkpoint
 
@@ -57,6 +63,19 @@ class Pacing:
         if now < due_at and not settings.urgent:
             raise Deferred(why, due_at - now)
         self.next_copy_at[path] = now + max(settings.live_seconds, size_bytes / BYTES_PER_SECOND)
+
+    def note_followed(self, path: str, size_bytes: int, began: float, cpu_seconds: float, settings: Settings) -> None:
+        """Schedule the next copy of a large database by the cost of this one, and not by its size.
+
+        The first copy does not count, as it stores every page. Half of the duration counts if the disk is the limit.
+        """
+        if size_bytes < FOLLOWED_BYTES_MIN:
+            return
+        cost_seconds = max(cpu_seconds, (time.monotonic() - began) / 2)
+        self._cost_seconds[path] = cost_seconds if path in self._cost_seconds else 0.0
+        interval = max(settings.live_seconds / FOLLOWED_SPEEDUP, COST_FACTOR * sum(self._cost_seconds.values()))
+        self.next_copy_at[path] = began + interval
+        self.followed_due_at = min(self.followed_due_at, began + interval)
 
     def make_due(self, path: str) -> None:
         """Allow the next copy of a file at once."""
@@ -97,6 +116,7 @@ class Pacing:
         """
         oldest = time.monotonic() - LIVE_SECONDS
         self.next_copy_at = {path: due_at for path, due_at in self.next_copy_at.items() if due_at > oldest}
+        self._cost_seconds = {path: cost for path, cost in self._cost_seconds.items() if path in self.next_copy_at}
         for path in list(self._open_since):
             if not _is_pending(path, pending):
                 del self._open_since[path]

@@ -9,6 +9,7 @@ from node.watch.update import Update
 
 BURST = 8  # snapshots without a new checkpoint that may follow each other at once; each is a record on every node
 REFILL_SECONDS = 3.0  # after such a burst, the time between them
+PACED_REFILL_SECONDS = 0.4  # for a snapshot with a large database, which `pacing` limits already
 BLIND_SECONDS = 2.0  # between full scans without reliable events
 IDLE_FACTOR = 20  # scans that no event asked for take at most a twentieth of the time
 PRUNE_SECONDS_MIN = 0.5  # between prunings while the newest snapshot lacks its copies
@@ -57,13 +58,13 @@ class Schedule:
         self.full_scan_at = now + max(pause, IDLE_FACTOR * scan_seconds)
         self.prune_at = min(self.prune_at, now + interval_seconds)
 
-    def note_commit(self, now: float) -> None:
+    def note_commit(self, now: float, is_paced: bool) -> None:
         """Count a snapshot against the rate limit, and schedule a pruning of the older ones.
 
         The count is capped, so that many requested snapshots delay the next ordinary one by one refill at most.
         """
         self._committed_at = now
-        refilled_at = max(self._refilled_at, now) + REFILL_SECONDS
+        refilled_at = max(self._refilled_at, now) + (PACED_REFILL_SECONDS if is_paced else REFILL_SECONDS)
         self._refilled_at = min(refilled_at, now + (BURST + 1) * REFILL_SECONDS)
         self.prune_at = min(self.prune_at, now + PRUNE_SECONDS_MIN)
 

@@ -422,7 +422,8 @@ class Watch:
             updater.progress.unchanged()
             return
         regression = await updater.commit(update)
-        self._schedule.note_commit(time.monotonic())
+        is_paced = updater.snapshotter.capture.pacing.followed_due_at < math.inf
+        self._schedule.note_commit(time.monotonic(), is_paced)
         self.written_at = time.time()
         if regression is not None:
             await self.pruner.protect()  # so that `spore run` can tell the user, even if it ends at once
@@ -484,8 +485,9 @@ class Watch:
     def _reschedule(self, updater: Updater, update: Update, was_full: bool, routing: Routing) -> None:
         """Set the timers after an update. Open files and live databases are polled, as their writes send no event."""
         now = time.monotonic()
-        has_live_files = bool(updater.snapshotter.capture.pacing.next_copy_at)
-        poll_seconds = max(1.0, routing.snapshot_seconds_min) if has_live_files else math.inf
+        pacing = updater.snapshotter.capture.pacing
+        live_seconds = min(routing.snapshot_seconds_min, pacing.followed_due_at - now)
+        poll_seconds = max(1.0, live_seconds) if pacing.next_copy_at else math.inf
         self._schedule.note_update(now, update, poll_seconds)
         if was_full:
             interval_seconds = routing.auto_sync_interval_seconds

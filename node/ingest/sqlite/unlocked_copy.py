@@ -24,6 +24,7 @@ from node.ingest.sqlite.source import DatabaseSource
 from storage.portable.sqlite_files import remove_database
 
 ATTEMPT_SECONDS = 2.0
+REGION_BYTES = 1 << 20  # the unit in which a sink remembers where it wrote
 
 
 class FileSink:
@@ -32,7 +33,7 @@ class FileSink:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._page_bytes = 0
-        self.writes = 0  # lets the owner tell whether the copy has changed
+        self.written: set[int] = set()  # the numbers of the changed regions; the owner clears it
 
     def begin(self, page_bytes: int) -> None:
         self._page_bytes = page_bytes
@@ -52,12 +53,13 @@ class FileSink:
     def _write_if_different(self, first_page: int, content: bytes) -> None:
         """Write consecutive pages unless the copy has them already. A short write means that the disk is full.
 
-        `writes` therefore counts only real changes, and the owner need not hash an unchanged copy again.
+        `written` therefore has only real changes, and the owner need not hash an unchanged copy again.
         """
         offset = first_page * self._page_bytes
         if os.pread(self._fd, len(content), offset) == content:
             return
-        self.writes += 1
+        last_byte = offset + len(content) - 1
+        self.written.update(range(offset // REGION_BYTES, last_byte // REGION_BYTES + 1))
         if os.pwrite(self._fd, content, offset) != len(content):
             raise SnapshotFailedError("there is no space for a snapshot; free some disk space")
 

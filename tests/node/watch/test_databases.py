@@ -9,12 +9,15 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from node.ingest.sqlite import activity, locks
 from node.ingest.sqlite.unlocked_copy import FileSink
-from node.watch import database_copy, databases
+from node.watch import database_copy, databases, deltas, pacing
+from node.watch.schedule import Schedule
+from node.watch.settings import Settings
 from protocol.errors import Code
 from tests.node.live.test_database_source import CREATE, PLAY, TOUCH, fill
 from tests.support.live_files import Program, dump_of, program
@@ -134,6 +137,34 @@ def test_a_writer_that_never_pauses_is_not_blocked_and_the_delay_is_reported(ben
     assert mode == "WAL" if why is None else (why.code, "no new copy for" in why) == (Code.FILE_CHANGING, True)
     monkeypatch.setattr(FileSink, "block", write)
     bench.check()
+
+
+@pytest.mark.parametrize("mode", ["WAL", "DELETE"])
+def test_only_pages_near_a_change_are_hashed_again(bench: Bench, monkeypatch, mode: str) -> None:
+    bench.start(mode, rows=8_000)
+    bench.check()
+    hasher = Mock(wraps=deltas.blake3)
+    monkeypatch.setattr(deltas, "blake3", hasher)
+    bench.run(TOUCH.format(4_000))
+    bench.run("close")
+    bench.check()
+    assert 0 < hasher.call_count <= 1 + 3 * 256  # the first, the changed and the last MiB
+    monkeypatch.undo()
+    for sql in ("DELETE FROM games WHERE id > 2500; VACUUM", fill(2_000)):
+        bench.run(sql)
+        bench.check()
+
+
+def test_large_databases_share_a_third_of_a_core_below_the_rate_limit(monkeypatch) -> None:
+    monkeypatch.setattr(pacing, "time", Mock(monotonic=lambda: 0.0))
+    paced = pacing.Pacing()
+    for path, cpu_seconds, due_at in (("a", 9, 1.25), ("b", 9, 1.25), ("a", 0.25, 1.25), ("b", 1, 3.75)):
+        paced.note_followed(path, 1 << 30, 0.0, cpu_seconds, Settings(0, 5, 0))
+        assert paced.next_copy_at[path] == due_at
+    schedule = Schedule()
+    for now in range(100):
+        schedule.note_commit(now, is_paced=True)
+        assert not schedule.is_rate_limited(now)
 
 
 def test_a_commit_that_only_shared_memory_completes_is_found(bench: Bench) -> None:
