@@ -149,6 +149,7 @@ class Capture:
             entry = self.databases.store(database, self.files.reusable_entry(path), settings.urgent, settings.stop)
         except SnapshotError:
             raise Deferred(self.databases.trouble(path), settings.live_seconds) from None
+        self.lags.databases[path].copied_hash = entry.text
         if is_paced and self.databases.is_followed(path):
             self.pacing.note_followed(path, entry.size, began, time.thread_time() - cpu_began, settings)
         return Captured(entry)

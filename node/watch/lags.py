@@ -12,12 +12,14 @@ from node.live.advice import JournalUse, journal_use
 from node.live.lag import Lag
 from node.watch.paths import with_parents
 from protocol.values import Record
+from storage.snapshots.listing import Listing
 
 
 @dataclass(slots=True)
 class WatchedDatabase:
     lag: Lag
     use: JournalUse | None = None
+    copied_hash: str = ""  # set when the running update has copied a commit
 
 
 class WatchedLags:
@@ -33,14 +35,28 @@ class WatchedLags:
         database.use = journal_use(os.pread(fd, HEADER_BYTES, 0), has_log, database.use)
 
     def note_update(
-        self, began: float, pending: Collection[str], head: Record | None, is_durable: Callable[[Record], bool]
+        self,
+        began: float,
+        pending: Collection[str],
+        listing: Listing,
+        head: Record | None,
+        is_durable: Callable[[Record], bool],
     ) -> None:
-        """Note that `head` has the databases that are not pending. Forget those that are unchanged and durable."""
+        """Note that `head` has the databases that were copied or are not pending. Forget the unchanged, durable ones.
+
+        A busy database is often pending again before the update ends.
+        """
         now = time.monotonic()
         for path, database in list(self.databases.items()):
             lag = database.lag
+            entry = listing.get(path)
+            was_copied = entry is not None and entry.text == database.copied_hash and "" not in pending
+            database.copied_hash = ""
+            is_pending = not {"", *with_parents(path)}.isdisjoint(pending)
             if not lag.seconds(now, is_durable):
                 del self.databases[path]
-            elif {"", *with_parents(path)}.isdisjoint(pending):
+            elif was_copied or not is_pending:
                 has_changed = lag.unread_seconds(now) > 0
                 lag.caught_up(began, head if has_changed else None)
+                if is_pending:
+                    lag.changed()

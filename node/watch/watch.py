@@ -364,7 +364,8 @@ class Watch:
             raise
         self._withheld = update.withheld if is_full else self._withheld | update.withheld
         self._publish(update)
-        self.lags.note_update(began, self.pending, self.writer.head, self._context.core.streams.is_durable)
+        listing = updater.snapshotter.listing
+        self.lags.note_update(began, self.pending, listing, self.writer.head, self._context.core.streams.is_durable)
         self._reschedule(updater, update, is_full, routing)
         for request in requests:
             request.done.set()

@@ -155,6 +155,17 @@ def test_only_pages_near_a_change_are_hashed_again(bench: Bench, monkeypatch, mo
         bench.check()
 
 
+@pytest.mark.parametrize("pending", ["live.db", ""])
+def test_a_committed_copy_shortens_the_lag_of_a_database_that_changed_again(bench: Bench, pending: str) -> None:
+    bench.start("WAL")
+    bench.check()
+    lags = bench.watched.snapshotter.capture.lags
+    began = int(time.monotonic()) + 100
+    lags.note_update(began, [pending], bench.watched.listing, Mock(), bool)
+    seconds = lags.databases["live.db"].lag.seconds(began + 1, bool)
+    assert seconds == 1 if pending else seconds > 100
+
+
 def test_large_databases_share_a_third_of_a_core_below_the_rate_limit(monkeypatch) -> None:
     monkeypatch.setattr(pacing, "time", Mock(monotonic=lambda: 0.0))
     paced = pacing.Pacing()
