@@ -19,6 +19,7 @@ from node.backup.store_limits import require_metadata, require_readable
 from node.objectstore.bucket import Bucket
 from node.objectstore.copies import copy, preserve
 from node.objectstore.features import Features, check_access, probe
+from node.objectstore.locations import FILE
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import BucketError, Info, InMemory, ObjectConflictError, ObjectMissingError, Source
 from protocol.names import is_composite, is_folder
@@ -43,7 +44,8 @@ class BucketCopy:
     def __init__(self, bucket: Bucket) -> None:
         self.bucket = bucket
         self.keys = Keys(bucket.location.prefix.rstrip("/"))
-        self._features: Features | None = None
+        # A directory has only streams, which no missing feature weakens.
+        self._features = Features(True, True, True, True) if bucket.location.scheme == FILE else None
 
     def probe(self) -> Features:
         """Raise unless the bucket can hold a backup. The first successful call also tests the store's features."""

@@ -28,8 +28,13 @@ store_option = click.option(
 
 
 def locations(stores: tuple[Path, ...], to: str | None) -> tuple[tuple[Path, ...], str | None]:
-    """Return the values of `--store` and `--to`. A directory after `--to`, such as a downloaded bucket, is a store."""
-    if to is not None and os.path.isdir(to):
+    """Return the values of `--store` and `--to`.
+
+    A directory that `spore run --to` has written is a bucket. Any other, such as a root or a download, is a store.
+    """
+    from node.objectstore.locations import volume_id
+
+    if to is not None and os.path.isdir(to) and not volume_id(Path(to)):
         return (*stores, Path(to)), None
     return stores, to
 

@@ -8,6 +8,7 @@ from node.config.schema import ExternalSettings, stated
 from protocol.fleet import LIVE, OUTPUT_KIND, ExternalStorage, Fleet, Kind, Ssh
 
 KEY = "allowed_external_storage"
+PRIVATE_CLUSTER = "bucket"  # the name of the one-node cluster of `--to`
 HIDDEN_DEPTH_MAX = 6  # `**` skips hidden directories, so each depth needs a glob; Hydra uses `DATE/TIME/.hydra`
 OF_SSH = ("host", "path", "ssh")
 OF_BUCKETS = (
@@ -73,6 +74,8 @@ def with_outputs(fleet: Fleet) -> Fleet:
 def check_storages(fleet: Fleet, findings: Findings) -> None:
     known = [kind.name for kind in fleet.kinds]
     for here, storage in _listed(fleet):
+        if storage.host == "file://" and fleet.cluster != PRIVATE_CLUSTER:  # each node might count its own disk
+            findings.error((*here, "url"), "this is not a bucket URL", "Only `spore run --to` takes a directory.")
         for name in storage.kinds:
             if name not in known:
                 hint = did_you_mean(name, known, f"Kinds are {', '.join(known)}.")

@@ -21,6 +21,7 @@ HOST_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 USER_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,31}")
 IDENTIFIER = r"[A-Za-z_][A-Za-z0-9_]{0,62}"  # a SQL identifier that needs no quotes
 # An Azure URL may have `account@` before the container.
+DIRECTORY_URL = re.compile(r"file://(/[A-Za-z0-9%._~-]+)+")
 BUCKET_URL = re.compile(r"(?ai)(s3|gs|az)://((?:(?<=az://)[a-z0-9]{3,24}@)?[a-z0-9][a-z0-9._-]{1,221})(?:/(.*))?")
 ENDPOINT = re.compile(r"https?://(?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::\d{1,5})?(?:/[A-Za-z0-9._/-]*)?", re.ASCII)
 PREFIX_BYTES_MAX = 255  # an object key has at most 1,024 bytes, including the artifact name
@@ -255,6 +256,8 @@ def read_price(text: str) -> float:
 
 def read_bucket_url(text: str) -> str:
     """Parse a bucket URL with an optional prefix. Errors omit the text, because it may contain a secret."""
+    if DIRECTORY_URL.fullmatch(text):
+        return text
     match = BUCKET_URL.fullmatch(text.strip())
     if match is None:
         hint = "Write s3://BUCKET/PREFIX, gs://… or az://CONTAINER/…; credentials come from the environment."

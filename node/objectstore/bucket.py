@@ -73,6 +73,7 @@ class Bucket(ABC):
 
     META: str  # the prefix of metadata headers
     ACCEPTS_GZIP = False  # whether reads ask for gzip at first; the other form is tried if an object arrives recoded
+    HAS_MULTIPART = True  # otherwise `put` takes any size
     # These are learned from the store's responses.
     takes_conditions = True  # it accepts conditional writes
     enforces_conditions = True  # it also obeys them; otherwise `put` checks the condition just before it writes

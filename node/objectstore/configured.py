@@ -8,13 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet
-from node.objectstore.locations import OPTIONS, Location, read_location
+from node.objectstore.locations import FILE, OPTIONS, Location, directory_in, directory_location, read_location
 from protocol.fleet import ExternalStorage, Routing
 from protocol.placement.prices import Site, bucket_site
 
 
 def location_of(url: str, directory: Path) -> Location:
-    """Parse a URL and add the configured settings of its bucket. Raises ValueError."""
+    """Parse a path, or a URL with the configured settings of its bucket. Raises ValueError."""
+    if root := directory_in(url):
+        return directory_location(root)
     location = read_location(url)
     with suppress(ConfigError, ValueError):
         fleet = load_fleet(directory)
@@ -47,5 +49,7 @@ def configured_buckets(routing: Routing) -> Iterator[tuple[Location, ExternalSto
 
 def location_in(storage: ExternalStorage) -> Location:
     """Return the location of a bucket's entry in the hosts file. Raises ValueError."""
+    if root := directory_in(storage.url):
+        return Location(FILE, str(root), profile=storage.profile)
     location = read_location(storage.url, storage.endpoint, storage.region, storage.profile)
     return replace(location, **{name: getattr(storage, name) for name in OPTIONS})

@@ -1,16 +1,21 @@
-"""Parses bucket URLs: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` and `az://CONTAINER/PREFIX`."""
+"""Parses bucket URLs: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` and `az://CONTAINER/PREFIX`, and directories."""
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
+from zlib import crc32
 
 SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs", "az": "az", "azure": "az"}
 KEY_BYTES_MAX = 1024  # of UTF-8 on S3 and GCS; Azure counts characters
 OWN_FOLDER = ".spore"  # in a bucket: everything of a backup but the newest versions
 NEWER = "newer"  # in that folder: versions that could not replace the object under their name
+FILE = "file"  # the scheme of a directory
+VOLUME = f"{OWN_FOLDER}/volume"  # in a directory: its random ID, which is the same at every mount point
 OPTIONS = ("addressing", "storage_class", "encryption", "kms_key", "requester_pays")
 SETTINGS = ("endpoint", "region", "profile", *OPTIONS)  # named alike in the hosts file and on the command line
 
@@ -24,12 +29,12 @@ _WORD = re.compile(r"[A-Za-z0-9-]{0,64}")
 class Location:
     """A bucket and a key prefix. An empty endpoint, region, profile or account is taken from the environment."""
 
-    scheme: str  # s3, gs or az
-    bucket: str
+    scheme: str  # s3, gs, az or file
+    bucket: str  # for a directory, its absolute path
     prefix: str = ""  # as typed, including any trailing slash; not URL-decoded
     endpoint: str = ""
     region: str = ""
-    profile: str = ""  # AWS only
+    profile: str = ""  # AWS only; for a directory, the ID that its volume must have
     account: str = ""  # Azure only
     addressing: str = ""  # path or virtual; S3 only
     storage_class: str = ""
@@ -53,6 +58,8 @@ class Location:
         return self.folder + name
 
     def url(self, key: str) -> str:
+        if self.scheme == FILE:
+            return f"{Path(self.bucket).as_uri()}/{key}"
         account = f"{self.account}@" if self.account else ""
         return f"{self.scheme}://{account}{self.bucket}/{key}"
 
@@ -70,6 +77,28 @@ def settings_of(holder: object) -> dict[str, Any]:
 def is_url(text: str) -> bool:
     """Return whether the text looks like a URL, valid or not, rather than a path."""
     return _URL.fullmatch(text) is not None
+
+
+def directory_in(text: str | None) -> Path | None:
+    """Return the real path that a value of `--to` names. Return None for a bucket, `s3:/typo` or `host:path`."""
+    if text and text.startswith(f"{FILE}:///"):
+        text = unquote(text.removeprefix(f"{FILE}://"), errors="surrogateescape")
+    if not text or ":" in text.partition("/")[0]:
+        return None
+    return Path(os.path.realpath(os.path.expanduser(text)))
+
+
+def directory_location(root: Path) -> Location:
+    """Return the location of the volume that is at a path now."""
+    return Location(FILE, str(root), profile=volume_id(root))
+
+
+def volume_id(root: Path) -> str:
+    """Return a short form of the ID that `spore run --to` gave a directory, or "" if none can be read."""
+    try:
+        return f"{crc32((root / VOLUME).read_bytes()):08x}"
+    except OSError:
+        return ""
 
 
 def read_location(text: str, endpoint: str = "", region: str = "", profile: str = "") -> Location:

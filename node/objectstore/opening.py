@@ -11,7 +11,8 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.credentials import aws
 from node.objectstore.credentials.aws_settings import Settings
 from node.objectstore.credentials.renewal import Credential, Credentials
-from node.objectstore.locations import OPTIONS, Location, read_endpoint
+from node.objectstore.directory import Directory
+from node.objectstore.locations import FILE, OPTIONS, Location, read_endpoint
 from node.objectstore.s3 import S3, url_at_aws
 from node.objectstore.values import BucketUnusableError, RequestControl
 
@@ -27,6 +28,8 @@ def open_bucket(
     anonymous: bool = False,
 ) -> Bucket:
     """Return a bucket, which the caller must close. `anonymous` is for public buckets. Raises BucketUnusableError."""
+    if location.scheme == FILE:
+        return Directory(location, control or RequestControl())
     opener = {"s3": _s3, "gs": _gcs, "az": _azure}[location.scheme]
     try:
         for name in OPTIONS:

@@ -64,7 +64,7 @@ def upload(
     `version` must change whenever the content does, because existing parts of the same version are reused. Raises
     ObjectConflictError if the object at `key` is neither the expected one (`replaces`) nor this version.
     """
-    if source.size <= WHOLE_BYTES_MAX:
+    if source.size <= WHOLE_BYTES_MAX or not bucket.HAS_MULTIPART:
         return bucket.put(key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
     parted = MultipartUpload(bucket, key, source, version, metadata)
     if (there := parted.finished()) is not None:

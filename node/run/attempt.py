@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import signal
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 from node.ipc import runs
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE
+from node.run.agent.bucket_directory import prepare_directory
 from node.run.checkpoint.resume_arguments import with_arguments
 from node.run.command.execution import Execution
 from node.run.command.observer import Observer
@@ -85,6 +87,7 @@ class _Attempt:
         self.outcome = outcome.ABORTED
         self._options = options
         self._held = held
+        self._is_stored_locally = False
 
     def run(self) -> int:
         """Restore the run, execute its command, flush its files, and return the exit code.
@@ -136,6 +139,7 @@ class _Attempt:
         if options.launch.doubt:  # the job may have more hosts than could be detected
             say(f"warning: {options.launch.doubt}")
         held.other_ranks.gather(options.hosts_seconds)
+        self._is_stored_locally = prepare_directory(options)
         held.agent.connect(options)
         # With `--to`, read the earlier attempts' records from the bucket, or an existing run would look new.
         held.agent.adopt_from_bucket([options.name, *options.other_watch_names().values()])
@@ -207,7 +211,7 @@ class _Attempt:
         options = self._options
         fetch = f"spore restore {options.name}"
         if options.to:
-            fetch += f" --to {options.to}"
+            fetch += f" --to {shlex.quote(options.to)}"
         say(f"{options.name} has finished; `{fetch}` fetches its files, and --again runs the command again")
 
     def _warn_of_unprotected(self) -> None:
@@ -255,7 +259,9 @@ class _Attempt:
             raise CommandError(f"{options.name} failed, because its command did not resume", code=Code.PROGRAM_FAILED)
         self.outcome = outcome.outcome_after_flush(ending)
         has_watch = bool(held.watches.names)
-        say(outcome.closing_message(options, self.outcome.state, observer.coverage, deleted, has_watch, left_out))
+        state = self.outcome.state
+        is_local = self._is_stored_locally
+        say(outcome.closing_message(options, state, observer.coverage, deleted, has_watch, left_out, is_local))
         return self.outcome.exit_code
 
     def _deliberately_deleted(self, ending: Ending, observer: Observer) -> list[Path]:

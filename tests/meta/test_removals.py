@@ -37,7 +37,7 @@ OUTSIDE_THE_STORE = tuple(
 ALLOWED = {
     "execute the decisions of the gate and the collector": """
         storage/blobstore/removal.py:4 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
-        storage/blobstore/volume_links.py:1
+        storage/blobstore/volume_links.py:1 node/objectstore/directory.py:2
     """,
     "call `Removal`": """
         storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2 node/api/handlers/put.py:1

@@ -19,7 +19,7 @@ NODE_ENTRIES = ("identity", "agent.log", "spot.log")  # one of these marks a dat
 @click.option("--all", "everything", is_flag=True, help="Show all of a run's output that is kept.")
 @click.option("--host", metavar="K", type=click.IntRange(0, 999_999), help="Show this host of a run (default: 0).")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until the run has finished.")
-@click.option("--to", metavar="URL", help="Use the run that `spore run --to` stored in this bucket.")
+@click.option("--to", metavar="URL|DIR", help="Use the run that `spore run --to` stored there.")
 @store_option
 def logs(
     subject: str | None,

@@ -19,7 +19,7 @@ Row = dict[str, Any]
 # JSON with `NAME`: ShownRun
 @command("spore runs run7", wide=True)
 @click.argument("name", required=False)
-@click.option("--to", metavar="URL", help="Show the runs that `spore run --to` stored in this bucket.")
+@click.option("--to", metavar="URL|DIR", help="Show the runs that `spore run --to` stored there.")
 @store_option
 def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: Path, as_json: bool) -> None:
     """List the runs of `spore run`, or the attempts of the run NAME.

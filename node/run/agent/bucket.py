@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from node.config import ConfigError, load_fleet
+from node.config.storages import PRIVATE_CLUSTER
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import CommandError
 from node.ipc.runs import DIRECTORY, INTERRUPTED, RUNNING, STOPPED
-from node.objectstore.locations import Location, settings_of
+from node.objectstore.locations import FILE, Location, settings_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info, ObjectConflictError
 from node.pki.identity import IdentityError, init_identity
@@ -38,15 +39,28 @@ STALE_SECONDS = 600.0  # a lease that is this old by our clock needs no observat
 POLL_SECONDS = 1.0
 LIVE_SECONDS = 60.0  # `spore runs` shows a run as interrupted if its lease is older by our clock
 LEASES = ".spore/runs/"
-CLUSTER = "bucket"
+LEASE_BYTES = 1024  # it is padded, because a FUSE client may cut a new version to the size that it has cached
 DISK_LIMITS = {"max_disk_usage_percent": 99, "min_free_disk_percent": 1}  # the node stores nothing for others
 
 
 def private_node(data: Path, location: Location, run: str) -> Path:
     """Prepare and return the data directory of the node that stores one run in one bucket. Later attempts reuse it."""
-    directory = data / "runs" / f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}"
+    directory = data / "runs" / _node_name(location, run)
     prepare_node(directory, location, uploads=True)
     return directory
+
+
+def _node_name(location: Location, run: str) -> str:
+    """Each volume at a path gets its own node, because a node remembers what it has stored."""
+    volume = f"-{location.profile}" if location.scheme == FILE else ""
+    return f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}{volume}"
+
+
+def has_used_other_volume(data: Path, location: Location, run: str) -> bool:
+    """Whether this machine has stored a run at a directory's path, but never on the volume that is there now."""
+    name = _node_name(location, run)
+    used = [node.name for node in data.glob(f"runs/{name.removesuffix(location.profile)}*")]
+    return bool(used) and name not in used
 
 
 def prepare_node(directory: Path, location: Location, uploads: bool) -> None:
@@ -65,7 +79,7 @@ def prepare_node(directory: Path, location: Location, uploads: bool) -> None:
         text = json.dumps(_hosts_file(node, location, uploads), indent=2)
         replace_file(directory / HOSTS_FILE, text.encode(), mode=0o644)
         if not has_identity(directory):
-            init_identity(directory, CLUSTER, node, now=time.time())
+            init_identity(directory, PRIVATE_CLUSTER, node, now=time.time())
 
 
 def _hosts_file(node: str, location: Location, uploads: bool) -> dict[str, Any]:
@@ -83,7 +97,7 @@ def _hosts_file(node: str, location: Location, uploads: bool) -> dict[str, Any]:
     with socket.create_server(("127.0.0.1", 0)) as probe:  # an agent must listen, although it has no peer
         free_port = probe.getsockname()[1]
     hosts = {node: {"listen": f"127.0.0.1:{free_port}", "issuer": True}}
-    return {"cluster": CLUSTER, "sync_routing": routing, "hosts": hosts}
+    return {"cluster": PRIVATE_CLUSTER, "sync_routing": routing, "hosts": hosts}
 
 
 def run_names(location: Location) -> list[str]:
@@ -247,7 +261,7 @@ class BucketLease:
         self._own["beat"] = secrets.randbits(32)
         watches = {"watches": sorted(self.watches)} if self.watches else {}
         content = json.dumps({**self._own, **watches, "state": state, "time": time.time(), **more})
-        self._bucket.put(self._key, content.encode(), replaces)
+        self._bucket.put(self._key, content.encode().ljust(LEASE_BYTES), replaces)
 
 
 def _may_be_live(lease: dict[str, Any]) -> bool:

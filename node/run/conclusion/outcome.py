@@ -44,13 +44,19 @@ def outcome_after_flush(ending: Ending) -> Outcome:
 
 
 def closing_message(
-    options: Options, state: str, coverage: Coverage, deleted: Sequence[Path], has_watch: bool, left_out: Sequence[str]
+    options: Options,
+    state: str,
+    coverage: Coverage,
+    deleted: Sequence[Path],
+    has_watch: bool,
+    left_out: Sequence[str],
+    is_local: bool = False,
 ) -> str:
     """Word the last line after a successful flush. It says "safe" only if the flush covered the command's files.
 
     A user who reads "safe" may give up the machine, but a flush also succeeds if the command saved somewhere else.
     `deleted` has the directories that the command removed. A host without a watch has flushed nothing itself.
-    `left_out` has the paths of an interrupted save.
+    `left_out` has the paths of an interrupted save. `is_local` says that `--to` is on this machine's disk.
     """
     was_stopped = state in (runs.PREEMPTED, runs.STOPPED)
     result = f"{options.name} was {state}" if was_stopped else f"{options.name} {state}"
@@ -61,6 +67,8 @@ def closing_message(
         return f"{result}, but {options.unprotected[0]} is not protected{advice}"
     if coverage.gap:
         return f"{result}, but {coverage.gap}"  # another machine would have nothing to continue from
+    if is_local:
+        return f"{result}, and is stored in {options.to}, but only on this machine's disk"
     if left_out:
         return f"{result}, and is safe up to its unfinished save {left_out[0]}{advice}"
     if has_watch:
