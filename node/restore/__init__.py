@@ -2,6 +2,8 @@
 
 `plan` compares the snapshot with the destination. `staging` downloads what is missing into `.spore-restore`, where an
 interrupted restore finds it again. Only then does `publication` change the destination, by renames.
+
+When the user restores, `refresh` replaces the files of an earlier restore, and `logs` appends to logs beforehand.
 """
 
 from node.restore.publication import set_aside_torn

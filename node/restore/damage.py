@@ -18,7 +18,10 @@ INCOMPLETE = f"{RESTORING}/incomplete"  # exists after a restore that lacked fil
 def stage_intact(top: str, source: Source, listing: Listing, plan: Plan) -> int:
     """Download a plan's files, and return the bytes read. Plan and listing then lack the `missing` paths."""
     staging = Staging(top, source, listing.index)
-    fetched_bytes = staging.fill(plan.staged)
+    fetched_bytes = staging.fill([each._replace(path=plan.aliases.get(each.path, each.path)) for each in plan.staged])
+    for path, alias in plan.aliases.items():
+        if alias in source.missing:
+            source.missing[path] = source.missing.pop(alias)
     if source.missing:
         staging.discard(source.missing.keys() - plan.moves)
         source.missing |= _spare_local_data(plan, source.missing, listing.index.checkpoints)

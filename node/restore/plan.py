@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from node.ingest.checkpoints.names import is_log
@@ -23,6 +23,8 @@ from storage.snapshots.entries import NAME_BYTES_MAX, Entry, decode
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.stamps import stamp_of
 
+IsCurrent = Callable[[Entry, os.stat_result], bool]  # whether a file is known to equal an entry without being read
+
 
 @dataclass(slots=True)
 class Plan:
@@ -35,6 +37,7 @@ class Plan:
     touched: list[Entry] = field(default_factory=list)  # already there, but their mode or time may differ
     kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
     backdated: list[str] = field(default_factory=list)  # kept checkpoints that must look older than the snapshot's
+    aliases: dict[str, str] = field(default_factory=dict)  # the files that are staged under other paths
     related: bool = False  # the destination and the snapshot have a name in common
 
 
@@ -62,7 +65,10 @@ class Planner:
     With `local`, that decides which local data stays. A checkpoint then stays or is replaced as a unit.
     """
 
-    def __init__(self, root: str, listing: Listing, own: Collection[str], local: LocalData | None = None) -> None:
+    def __init__(
+        self, root: str, listing: Listing, own: Collection[str], is_current: IsCurrent, local: LocalData | None = None
+    ) -> None:
+        self._is_current = is_current
         self._root, self._listing, self._own, self._local = root, listing, own, local
         self._checkpoints = local.checkpoints if local else {}
         self._plan = Plan()
@@ -99,7 +105,7 @@ class Planner:
             sidecars.difference_update(logs)
             if path in self._own or (entry is None and self._is_left_alone(path, status, scope, fd)):
                 continue
-            if entry is not None and not is_folder and not logs and _is_same(entry, status, name, fd):
+            if entry is not None and not is_folder and not logs and self._is_same(entry, status, name, fd):
                 plan.touched += [entry] * (entry.type == "f" and not _has_attributes(entry, status))
             elif (may_keep or is_log(path)) and self._keeps(path, is_folder, [joined(folder, n) for n in logs], entry):
                 plan.kept.append(path)
@@ -113,6 +119,9 @@ class Planner:
                 self._create(entry)
         plan.aside += [joined(folder, name) for name in sorted(sidecars)]  # a stale WAL would corrupt the new database
         return below
+
+    def _is_same(self, entry: Entry, status: os.stat_result, name: str, fd: int) -> bool:
+        return self._is_current(entry, status) or is_same(entry, status, name, fd)
 
     def _is_left_alone(self, path: str, status: os.stat_result, scope: Scope, fd: int) -> bool:
         """Whether no snapshot would contain a local path."""
@@ -145,7 +154,8 @@ def _has_attributes(entry: Entry, status: os.stat_result) -> bool:
     return (stat.S_IMODE(status.st_mode), status.st_mtime_ns) == (entry.mode, entry.mtime_ns)
 
 
-def _is_same(entry: Entry, status: os.stat_result, name: str, folder_fd: int) -> bool:
+def is_same(entry: Entry, status: os.stat_result, name: str, folder_fd: int | None = None) -> bool:
+    """Whether a local file or symlink equals an entry."""
     if stat.S_ISLNK(status.st_mode):
         return entry.type == "l" and os.readlink(name, dir_fd=folder_fd) == entry.text
     if entry.type != "f" or not stat.S_ISREG(status.st_mode) or status.st_size != entry.size:

@@ -18,18 +18,32 @@ from node.restore.staging import set_attributes
 from node.watch.attempts import files_in
 from node.watch.checkpoints import checkpoints_in
 from storage.portable.walk import make_deletable
-from storage.snapshots.entries import ASIDE, RESTORING
+from storage.snapshots.entries import ASIDE, RESTORING, Entry
 
 BACKDATED_NS = 2 * 10**9  # some file systems round times to two seconds
 
 
 class Aside:
-    """A new directory below `.spore-aside`, created when the first path is moved into it. Raises OSError."""
+    """A new directory below `.spore-aside`, created when the first path is moved into it. Raises OSError.
+
+    It keeps all local data. Only the subclass `Refresh` knows what an earlier restore has written.
+    """
 
     def __init__(self, root: str) -> None:
         self._root = root
         self.directory = ""
         self.paths: list[str] = []
+
+    def is_current(self, entry: Entry, status: os.stat_result) -> bool:
+        """Whether a file was equal to an entry at an earlier restore, and has not been touched since."""
+        return False
+
+    def may_overwrite(self, path: str) -> bool:
+        """Whether a file or symlink still has the content that an earlier restore wrote."""
+        return False
+
+    def note(self, entries: Iterable[Entry], written: Collection[str], save: str = "") -> None:
+        """Record the entries of a finished restore, the paths that it wrote, and that of its multi-host save."""
 
     def move(self, paths: Iterable[str]) -> None:
         for path in paths:
@@ -92,11 +106,17 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
         if entry.type == "d" and not os.access(f"{root}/{entry.path}", os.W_OK):
             with suppress(PermissionError):
                 os.chmod(f"{root}/{entry.path}", 0o700)
-    aside.move(plan.aside)
-    for path in plan.moves:
-        aside.move([path])  # it appeared during the download
-        move(f"{staged}/{path}", f"{root}/{path}")
-    for parent in {path.rpartition("/")[0] for path in plan.moves}:
+    files = {entry.path for entry in plan.staged if entry.type != "d"}
+    overwritten = {*filter(aside.may_overwrite, files)}  # a reader never finds these missing
+    aside.move(path for path in plan.aside if path not in overwritten)
+    # TensorBoard does not return to an event file once it has seen one with a later name.
+    aliased = sorted(files & plan.aliases.keys())
+    moves = [path for path in plan.moves if path not in plan.aliases] + aliased
+    for path in moves:
+        if not aside.may_overwrite(path):
+            aside.move([path])  # it appeared or changed during the download
+        move(f"{staged}/{plan.aliases.get(path, path)}", f"{root}/{path}")
+    for parent in {path.rpartition("/")[0] for path in moves}:
         fsync_folder(Path(root, parent))
     folders = [entry for entry in plan.staged if entry.type == "d"]
     for entry in sorted((*plan.touched, *folders), key=lambda entry: entry.path, reverse=True):

@@ -51,7 +51,7 @@ class _Piece(NamedTuple):
     held: int = 0  # bytes at its start that an earlier attempt has written
 
 
-class _Reader:
+class PartReader:
     """Reads ranges of a part up to `end`, best in ascending order."""
 
     def __init__(self, source: Source, part: Part, end: int) -> None:
@@ -220,7 +220,7 @@ class Staging:
         """Write all wanted ranges of one part, and return the bytes that were read. Runs in a thread."""
         end = max(piece.offset + piece.length for piece in pieces)
         try:
-            with closing(_Reader(self._source, part, end)) as reader:
+            with closing(PartReader(self._source, part, end)) as reader:
                 for piece in sorted(pieces, key=lambda piece: piece.offset):
                     if self._failed.is_set():
                         break
@@ -233,7 +233,7 @@ class Staging:
             self._failed.set()
             raise
 
-    def _write(self, reader: _Reader, piece: _Piece) -> None:
+    def _write(self, reader: PartReader, piece: _Piece) -> None:
         entry, target = piece.entry, f"{self._top}/{piece.entry.path}"
         path = f"{self._top}/{_unfinished_path(entry)}" if _is_resumable(entry) else target
         fd = os.open(path, CREATE, 0o600)
@@ -257,7 +257,7 @@ class Staging:
             raise _wrong_content(entry)
         self._write(reader, piece._replace(held=0))  # a crash of the machine may have damaged the earlier bytes
 
-    def _copy(self, reader: _Reader, piece: _Piece, fd: int) -> str:
+    def _copy(self, reader: PartReader, piece: _Piece, fd: int) -> str:
         """Write the missing bytes of a piece, unless another thread fails. Return the hash of the whole piece."""
         hasher = blake3()
         for earlier in blocks(fd, 0, piece.held):
@@ -279,7 +279,7 @@ class Staging:
         self._mark(reader, piece, at)
         return piece.entry.text if reader.is_verified(piece) else hasher.hexdigest()
 
-    def _mark(self, reader: _Reader, piece: _Piece, at: int) -> None:
+    def _mark(self, reader: PartReader, piece: _Piece, at: int) -> None:
         if _is_marked(piece.entry):
             self._marks.write(piece.entry, reader.part, piece.offset + at - piece.at)
 

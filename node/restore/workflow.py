@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import signal
 import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,9 +22,11 @@ from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, moment
 from node.restore.damage import INCOMPLETE, stage_intact
 from node.restore.local import LocalData
+from node.restore.logs import disguised, update_logs
 from node.restore.plan import Plan, Planner, rename_unfinished
 from node.restore.provenance import release
 from node.restore.publication import Aside, backdate, private_folder, publish, writable
+from node.restore.refresh import Refresh
 from node.restore.retired import kept_snapshots
 from node.restore.selection import Selection, UnmatchedError
 from node.restore.shares import listing_of_shares
@@ -95,6 +98,8 @@ def restore(
     only: Selection | None = None,
     salvage: bool = False,
     retired: Row | None = None,
+    records: Path | None = None,
+    follows: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> Restored:
     """Make `destination` equal to the newest snapshot that was taken by Unix time `at`, and on `node` if given.
@@ -105,6 +110,10 @@ def restore(
     `keep_newer`, `protocol.runs.local_files` decides what stays, and torn checkpoints are moved aside. The
     checkpoints in `leave` stay as they are unless the snapshot has them.
 
+    With the data directory that has the `records` of earlier restores, their unchanged files are replaced or deleted,
+    and logs grow in place. A caller that `follows` will call again: its patterns need not match yet, and it waits for
+    an unfinished upload rather than go back to an earlier state.
+
     With `only`, other paths are neither downloaded nor changed, and a watch of `destination` does not continue the
     snapshot.
 
@@ -113,7 +122,9 @@ def restore(
 
     Raises CommandError: NOT_FOUND if there is no such snapshot, UNAVAILABLE if none can be assembled, and DISK_FULL.
     """
-    job = _Job(directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn)
+    job = _Job(
+        directory, name.removeprefix("watch/").rstrip("/"), keep_newer, keep_extra, leave, only, warn, records, follows
+    )
     job.is_retired = retired is not None
     rows = [retired] if retired else job.candidates(at, node, snapshot)
     try:
@@ -146,7 +157,7 @@ def salvage_save(
     root = os.path.realpath(destination)
     staged = f"{root}/{RESTORING}/{SELECTED}"
     with _locked_staging(root, destination):
-        plan = Planner(root, listing, ()).plan()
+        plan = Planner(root, listing, (), aside.is_current).plan()
         plan.touched.clear()  # the shares do not state the modes of the save's parents
         stage_intact(staged, source, listing, plan)
         if source.missing and only is None:
@@ -211,6 +222,8 @@ class _Job:
     leave: Collection[str]
     only: Selection | None
     warn: Callable[[str], None]
+    records: Path | None = None
+    follows: bool = False
     root: str = ""
     is_retired: bool = False
     lock: BinaryIO = field(init=False)
@@ -236,7 +249,7 @@ class _Job:
             )
         rows = [row for row in rows if row["line"] == rows[0]["line"]]
         fullest = max(rows, key=lambda row: row["files"])
-        if at is None and 4 * rows[0]["files"] < fullest["files"]:
+        if at is None and not self.follows and 4 * rows[0]["files"] < fullest["files"]:
             self.warn(f"most files were deleted after {moment(fullest['time'])}; --at with that time restores them")
         return rows
 
@@ -255,7 +268,10 @@ class _Job:
         troubles: list[str] = []
         # An older agent does not state `was_stored`.
         tries = [(row, salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
-        if salvage:
+        if self.follows and self.records:
+            reached = Refresh(self.root, self.records).record.time
+            tries[1:] = [(row, salvages) for row, salvages in tries[1:] if row["time"] >= reached]
+        elif salvage:
             tries.append((rows[0], True))  # some files of an unfinished upload are better than none
         for row, salvages in tries:
             earlier = rows[rows.index(row) + 1 :]
@@ -267,7 +283,7 @@ class _Job:
                     restored.missing = source.missing
                     restored.older = self._available(earlier) if source.missing else []
                     restored.fell_back = row is not rows[0]
-                    if restored.fell_back:
+                    if restored.fell_back and not self.follows:
                         self.warn(f"{troubles[0]}; restored the one from {moment(row['time'])} instead")
                     return restored
             except UnmatchedError:
@@ -297,7 +313,8 @@ class _Job:
 
     def _stage(self, top: str, source: Source, listing: Listing, plan: Plan) -> int:
         """Download a plan's files, and return the bytes read. Remove the missing ones from plan and listing."""
-        fetched_bytes = stage_intact(top, source, listing, plan)
+        fetched_bytes = update_logs(self.root, source, listing.index, plan) if self.records else 0
+        fetched_bytes += stage_intact(top, source, listing, plan)
         if source.missing:
             self._require_kept(source.snapshot)
             self._set_aside_unconfirmed(source, listing)
@@ -310,7 +327,7 @@ class _Job:
         for entry in listing.unconfirmed:
             is_replaced = entry.path in replaced or listing.get(entry.path) is not None
             if not is_replaced and (self.only is None or self.only.has(entry.path)):
-                unconfirmed.put_with_parents(entry)
+                unconfirmed.put_with_parents(entry._replace(path=disguised(entry.path)))
                 source.missing[entry.path] = "a lost page of the listing may have a later version"
         if unconfirmed.files:
             top = tempfile.mkdtemp(prefix="unconfirmed-", dir=private_folder(self.root, ASIDE))
@@ -325,14 +342,15 @@ class _Job:
         if self.only is not None:
             return self._restore_selection(source, row, self.only)
         work = f"{self.root}/{RESTORING}"
-        listing, aside = source.listing(), Aside(self.root)
+        listing, aside = source.listing(), self._aside(row)
         unfinished = rename_unfinished(listing)
         own = self._own(source, listing)
         checkpoints = (
             [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
         )
         local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
-        plan = Planner(self.root, listing, own, local).plan()
+        plan = Planner(self.root, listing, own, aside.is_current, local).plan()
+        plan.related |= isinstance(aside, Refresh) and aside.record.entries.keys() >= {*plan.extra}
         plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
         # With --to, a temporary node answers, which knows no directory.
         plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
@@ -341,11 +359,11 @@ class _Job:
         fetched_bytes = self._stage(f"{work}/{TREE}", source, listing, plan)
         if source.missing:  # a watch of this directory must not continue the snapshot
             Path(self.root, INCOMPLETE).touch()
-            publish(self.root, f"{work}/{TREE}", plan, aside)
+            self._publish(f"{work}/{TREE}", source, listing, plan, aside)
             row = row | {"files": listing.files, "bytes": listing.size}
             return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
         Path(self.root, PUBLISHING).touch()
-        publish(self.root, f"{work}/{TREE}", plan, aside)
+        self._publish(f"{work}/{TREE}", source, listing, plan, aside)
         backdate(self.root, plan.backdated, min(listing.index.checkpoints.values(), default=0), aside)
         try:
             self._ask("restored", path=self.root, snapshot=row["snapshot"])
@@ -363,22 +381,60 @@ class _Job:
     def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
         staged = f"{self.root}/{RESTORING}/{SELECTED}"
-        listing, aside = source.listing(), Aside(self.root)
+        listing, aside = source.listing(), self._aside(row)
         unfinished = rename_unfinished(listing)
-        whole_folders = only.narrow(listing, self.name)
+        whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
         if only.names_only_files_of(listing):
             source.missing.clear()  # a lost page of the listing has none of them
-        plan = Planner(self.root, listing, self._own(source, listing)).plan()
+        plan = Planner(self.root, listing, self._own(source, listing), aside.is_current).plan()
         if not self.keep_extra:
             plan.aside += [path for path in plan.extra if path.rpartition("/")[0] in whole_folders]
         fetched_bytes = self._stage(staged, source, listing, plan)
-        publish(self.root, staged, plan, aside)
+        self._publish(staged, source, listing, plan, aside)
         if not source.missing:
             shutil.rmtree(staged)
         row = row | {"files": listing.files, "bytes": listing.size}
         if not only.has(row["checkpoint"]):
             row |= {"checkpoint": "", "step": None}
         return self._result(row, listing, list(filter(listing.get, unfinished)), fetched_bytes, aside, plan)
+
+    def _aside(self, row: Row) -> Aside:
+        """Return the handler of local data. Restored files that may be the last copy of theirs count as the user's.
+
+        Those are the files of another run, or of a deleted one with this name, and those of a later state that is lost.
+        """
+        if self.records is None:
+            return Aside(self.root)
+        refresh = Refresh(self.root, self.records)
+        record = refresh.record
+        source = f"{self.name} {row['line']}"
+        is_lost = row["time"] < record.time
+        if is_lost:
+            kept = kept_snapshots(self.directory, self.name)
+            is_lost = not any(each["available"] and each["time"] >= record.time for each in kept)
+        if source != record.source or is_lost:
+            record.written.clear()
+        record.source = source
+        record.time = row["time"]
+        return refresh
+
+    def _publish(self, staged: str, source: Source, listing: Listing, plan: Plan, aside: Aside) -> None:
+        """Change the destination, and record the result. Ctrl-C and SIGTERM wait for both."""
+        if not isinstance(aside, Refresh):
+            publish(self.root, staged, plan, aside)
+            return
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM))
+        try:
+            if source.missing:
+                aside.record.written -= {*plan.aside}  # they may belong to the last whole state
+            elif self.follows and self.only and not self.keep_extra:
+                for path in plan.extra:
+                    aside.delete_written(path, self.only.has)
+            publish(self.root, staged, plan, aside)
+            aside.record.saves -= listing.folders.keys()
+            aside.note(listing.below(), [entry.path for entry in plan.staged])
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _own(self, source: Source, listing: Listing) -> set[str]:
         """Return the local paths that the restore must not touch."""

@@ -33,6 +33,14 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
+        "deletes a restored file that the user has edited",
+        "node/restore/refresh.py",
+        " and is_same(self.record.entries[path]._replace(stamp=0), status, local)",
+        "",
+        "tests/node/watch/test_repeated_restore.py -k only_the_users",
+    ),
+    Mutant(
+        LOSING,
         "overwrites a local file that differs from the snapshot",
         "node/restore/publication.py",
         '                move(source, f"{self.directory}/{path}")\n',

@@ -8,3 +8,7 @@ install="$1/bin/pip install --quiet --disable-pip-version-check --no-compile"
 $install "$torch" 2>/dev/null || $install --extra-index-url https://download.pytorch.org/whl/cpu "$torch"
 $install "$torch" "transformers>=5,<6" "accelerate>=1.15,<2" "lightning>=2.6,<3" \
     "trl>=1.20,<2" "jsonargparse[signatures]>=4.55,<5" "keras>=3.16,<4"
+
+# In an environment of its own, because trainers that find TensorBoard choose another default logger.
+"${PYTHON:-python3}" -m venv "$1/tensorboard"
+"$1/tensorboard/bin/pip" install --quiet --disable-pip-version-check "tensorboard>=2.21,<3"

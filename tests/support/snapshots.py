@@ -39,6 +39,7 @@ class Watched:
         self.added: list[Accepted] = []  # by the last snapshot
         self.read: list[Part] = []  # by the last restore
         self.warnings: list[str] = []
+        self.line = ""
         self.has_ranges = True  # an older agent sends only whole parts
         self.access, self.listing = Access(str(self.top), user), Listing()
         parts = Parts(self.store.blobstore, self.listing, self._add)
@@ -96,7 +97,15 @@ class Watched:
         def remains(source: Source, part: Part) -> Iterator[bytes]:
             yield self.remains[part.digest]
 
-        facts = {"node": "a", "line": "", "files": 1, "bytes": 0, "checkpoint": "", "step": None, "partial": False}
+        facts = {
+            "node": "a",
+            "line": self.line,
+            "files": 1,
+            "bytes": 0,
+            "checkpoint": "",
+            "step": None,
+            "partial": False,
+        }
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
         self.read = []
         with (

@@ -113,7 +113,7 @@ def _restore(name: str, output: str | None, version: str, directory: Path, as_js
     def warn(text: str) -> None:
         click.echo(f"spore: warning: {plain(text)}", err=True)
 
-    done = restore(directory, name, target, salvage=True, warn=warn)
+    done = restore(directory, name, target, salvage=True, records=directory, warn=warn)
     done.require_whole(warn)
     if as_json:
         print_json(

@@ -1,10 +1,11 @@
 """`spore restore`: recreate a watched directory from a snapshot."""
 
 import shlex
+import signal
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from node.restore import Restored
 
 NAMED_MAX = 3
+WARNINGS_MAX = 1024  # that --follow remembers, so that it does not repeat them at each poll
 
 
 # JSON: RestoreResult
@@ -34,6 +36,7 @@ NAMED_MAX = 3
     "spore restore run7 outputs",
     "spore restore run7 old --at 2h",
     "spore restore run7 --only checkpoint-500 --only '*tfevents*'",
+    "spore restore 'sweep-*' curves --follow --only '*tfevents*'",
     "spore restore run7 --list",
     "spore restore run7 --hold paper",
     wide=True,
@@ -44,13 +47,14 @@ NAMED_MAX = 3
 @click.option("--from", "node", metavar="NODE", default="", help="Consider only the snapshots that this node took.")
 @click.option("--snapshot", metavar="ID", default="", help="Restore or hold this snapshot; --list shows the ids.")
 @click.option("--only", metavar="GLOB", multiple=True, help="Restore only this path, or these matches. Repeatable.")
+@click.option("--follow", is_flag=True, help="Keep PATH up to date. If NAME is a glob, each match gets a subdirectory.")
 @click.option("--keep-extra", is_flag=True, help="Leave local files that the snapshot does not have.")
 @click.option("--list", "listing", is_flag=True, help="List the snapshots instead, and why each is kept.")
 @click.option("--all", "retired", is_flag=True, help="With --list, also list the retired snapshots in the trash.")
 @click.option("--rollback", metavar="ID", help="Make a run continue from this snapshot; with PATH, restore it too.")
 @click.option("--hold", metavar="LABEL", help="Keep the snapshot until it is released, instead of restoring it.")
 @click.option("--release", metavar="LABEL", help="End a hold.")
-@click.option("--to", metavar="URL", help="Use the run that `spore run --to` stored in this bucket.")
+@click.option("--to", metavar="URL|DIR", help="Use the run that `spore run --to` stored there.")
 @store_option
 def restore(
     watched: str,
@@ -59,6 +63,7 @@ def restore(
     node: str,
     snapshot: str,
     only: tuple[str, ...],
+    follow: bool,
     keep_extra: bool,
     listing: bool,
     retired: bool,
@@ -72,26 +77,30 @@ def restore(
 ) -> None:
     """Recreate a run or a watched directory from a snapshot.
 
-    PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Local
-    files that differ are moved to PATH/.spore-aside. If files are damaged or missing, it restores the others and
+    PATH defaults to NAME's last part. Only missing content is downloaded, and an interrupted restore resumes. Files
+    that you changed are moved to PATH/.spore-aside. If files are damaged or missing, it restores the others and
     exits 1. Other options list, hold and roll back snapshots. With --store, NAME may also be the full name of any
     artifact, such as a database.
     """
-    stores, to = locations(stores, to)
     choice = Choice(parse_moment(at), node, snapshot)
-    _check_options(path, choice, listing, rollback, hold, release)
+    _check_options(path, choice, listing, retired, rollback, hold, release)
     changes_run = any(option is not None for option in (rollback, hold, release))
     if only and (listing or changes_run):
         raise CommandError("--only cannot be combined with --list, --rollback, --hold or --release", EXIT_USAGE)
-    if retired and not listing:
-        raise CommandError("--all applies only to --list", EXIT_USAGE)
+    if follow and (at or snapshot or listing or changes_run or stores or as_json):
+        raise CommandError("--follow can be combined only with --only, --keep-extra, --from and --to", EXIT_USAGE)
+    stores, to = (stores, to) if follow else locations(stores, to)  # no run may have written to the directory yet
     if stores and changes_run:
         raise CommandError("--store only reads; `spore adopt` the directory to change a run", EXIT_USAGE)
-    target = path or Path(Path(watched).name)
+    target = _target(watched, path, to, is_written=not listing and (path is not None or not changes_run))
     node_of = partial(_node_of, directory, to, watched)
-    if stores:
+    if follow:
+        _follow(directory, to, watched, path, node, keep_extra, only)
+    elif stores:
         with opened(stores, to) as (store, data):
-            _from_stores(store, data, watched, None if listing else target, choice, keep_extra, as_json, only, retired)
+            _from_stores(
+                store, data, directory, watched, None if listing else target, choice, keep_extra, as_json, only, retired
+            )
     elif listing:
         with node_of() as data:
             _list(data, watched, as_json, retired)
@@ -105,17 +114,30 @@ def restore(
         print_result(facts, as_json, f"snapshot {facts['snapshot']} of {plain(facts['name'])} is no longer held")
     elif rollback is None:
         with node_of(needs_current=choice.at is None and not snapshot) as data:
-            _restore(data, watched, target, choice, keep_extra, as_json, only)
+            _restore(data, directory, watched, target, choice, keep_extra, as_json, only)
             with suppress(CommandError):  # the restore has succeeded
                 _name_other_directories(data, watched, _location_options(directory, to))
     else:
         with node_of(rolls_back=True) as data:
             facts = ask(data, "rollback", name=watched, snapshot=rollback)
             if path is not None:
-                _restore(data, watched, path, Choice(), keep_extra, as_json)
+                _restore(data, directory, watched, path, Choice(), keep_extra, as_json)
         if path is None or not as_json:
-            start = plain(facts["checkpoint"] or f"snapshot {facts['snapshot']}")
-            print_result(facts, as_json, f"the next attempt of {plain(facts['name'])} continues from {start}")
+            _print_rollback(facts, as_json)
+
+
+def _target(name: str, path: Path | None, to: str | None, is_written: bool) -> Path:
+    from node.run.agent.bucket_directory import require_apart
+
+    target = path or Path(Path(name).name)
+    if is_written:
+        require_apart(to, [target])
+    return target
+
+
+def _print_rollback(facts: dict[str, Any], as_json: bool) -> None:
+    start = plain(facts["checkpoint"] or f"snapshot {facts['snapshot']}")
+    print_result(facts, as_json, f"the next attempt of {plain(facts['name'])} continues from {start}")
 
 
 def _node_of(directory: Path, to: str | None, name: str, **purpose: bool) -> AbstractContextManager[Path]:
@@ -136,8 +158,16 @@ class Choice(NamedTuple):
 
 
 def _check_options(
-    path: Path | None, choice: Choice, listing: bool, rollback: str | None, hold: str | None, release: str | None
+    path: Path | None,
+    choice: Choice,
+    listing: bool,
+    retired: bool,
+    rollback: str | None,
+    hold: str | None,
+    release: str | None,
 ) -> None:
+    if retired and not listing:
+        raise CommandError("--all applies only to --list", EXIT_USAGE)
     if listing + sum(option is not None for option in (rollback, hold, release)) > 1:
         raise CommandError("use only one of --list, --rollback, --hold and --release", EXIT_USAGE)
     if path is not None and (hold is not None or release is not None):
@@ -160,6 +190,7 @@ def _list(data: Path, name: str, as_json: bool, with_retired: bool) -> None:
 def _from_stores(
     store: "StoreView",
     data: Path,
+    records: Path,
     name: str,
     target: Path | None,
     choice: Choice,
@@ -188,7 +219,7 @@ def _from_stores(
         version = choice.snapshot or matching(name, versions, choice.at, choice.node)[0]["snapshot"]
         _report(restore_version(store, data, name, version, target), target, as_json)
     else:
-        _restore(data, name, target, choice, keep_extra, as_json, only)
+        _restore(data, records, name, target, choice, keep_extra, as_json, only)
         _name_other_directories(data, name, [f"--store={root}" for root in store.reader.roots])
     if doubt:
         message = f"a description of {name} is lost; `spore runs` lists the snapshots that have no name"
@@ -213,6 +244,7 @@ def _print_hold(facts: dict[str, Any], as_json: bool) -> None:
 
 def _restore(
     directory: Path,
+    records: Path,
     name: str,
     target: Path,
     choice: Choice,
@@ -223,8 +255,40 @@ def _restore(
     from node.restore.selection import Selection
     from node.run.hosts.restored_saves import RunSaves
 
-    result = RunSaves(directory, name).restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
+    saves = RunSaves(directory, name, records)
+    result = saves.restore(target, *choice, keep_extra, _warn, Selection(only) if only else None)
     _report(result, target, as_json)
+
+
+def _follow(
+    directory: Path, to: str | None, name: str, path: Path | None, node: str, keep_extra: bool, only: tuple[str, ...]
+) -> None:
+    from node.restore.following import Follower, is_glob
+    from node.restore.selection import Selection
+    from node.run.agent.bucket_access import node_following
+    from node.run.hosts.restored_saves import RunSaves
+    from protocol.streams.summary import short_name
+
+    pattern = short_name(name)
+    if path is None and is_glob(pattern):
+        raise CommandError("name the PATH that gets a subdirectory for each match", EXIT_USAGE)
+    selection = Selection(only) if only else None
+    warn = lru_cache(WARNINGS_MAX)(_warn)
+
+    def restore_one(match: str, target: Path) -> "Restored":
+        return RunSaves(data, match, directory).restore(
+            target, None, node, "", keep_extra, warn, selection, follows=True
+        )
+
+    def stop(number: int, frame: object) -> None:
+        signal.signal(number, signal.SIG_IGN)  # `timeout` signals both the command and its group
+        raise KeyboardInterrupt
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    source = nullcontext((directory, lambda: None)) if to is None else node_following(directory, to, pattern, warn)
+    with suppress(KeyboardInterrupt), source as (data, refresh):
+        Follower(data, pattern, path or Path(Path(name).name), restore_one, _print_restored, warn).run(refresh)
 
 
 def _report(result: "Restored", target: Path, as_json: bool) -> None:
@@ -240,10 +304,12 @@ def _report(result: "Restored", target: Path, as_json: bool) -> None:
 def _print_restored(result: "Restored", target: Path) -> None:
     amount = f"{counted(result.files, 'file')}, {in_bytes(result.bytes)}"
     source = f"as on {plain(result.node)} at {moment(result.time)}"
-    print(f"{target}  {amount}, {source}; read {in_bytes(result.fetched_bytes)}")
+    print(f"{target}  {amount}, {source}; read {in_bytes(result.fetched_bytes)}", flush=True)
     if moved := result.set_aside:
         more = f" and {len(moved) - NAMED_MAX:,} more" * (len(moved) > NAMED_MAX)
-        print(f"moved to {result.aside}, which is not protected: {plain(', '.join(moved[:NAMED_MAX]))}{more}")
+        print(
+            f"moved to {result.aside}, which is not protected: {plain(', '.join(moved[:NAMED_MAX]))}{more}", flush=True
+        )
 
 
 def _location_options(directory: Path, to: str | None) -> list[str]:

@@ -13,7 +13,8 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,21 +25,23 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.locations import Location
-from node.objectstore.values import BucketError
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import BucketError, Info
 from node.restore.retired import retired_snapshots
 from node.restore.workflow import advice_on_damage
-from node.run.agent.bucket import POLL_SECONDS, BucketLease, DamagedLeaseError, prepare_node, run_names
+from node.run.agent.bucket import LEASES, POLL_SECONDS, BucketLease, DamagedLeaseError, prepare_node, run_names
 from node.run.logs import print_log, print_note
 from node.workflows.adopt import adopt_stream
 from node.workflows.background import ensure_agent
 from node.workflows.errors import row_code, usage_errors
 from node.workflows.lifecycle import stop_agent
-from protocol.errors import Code
+from protocol.errors import Code, SporeError
 from protocol.streams.output import output_stream
 from protocol.streams.summary import short_name, stream_of
 
 DELETION_SECONDS = 150.0  # for another node to finish the deletion that it has announced
 REFRESH_SECONDS = 5.0  # for `logs --follow`; each refresh lists two streams twice
+IDLE_SECONDS_MAX = 3600.0  # between two reads of a followed run whose lease does not change
 
 RowsOf = Callable[[Path, str | None], list[dict[str, Any]]]  # asks an agent for all runs, or for one
 
@@ -175,6 +178,43 @@ def print_log_in(data: Path, url: str, run: str, host: int, lines: int, follow: 
 
             refresh()
             print_log(directory, run, host, lines, follow, refresh)
+
+
+@contextmanager
+def node_following(
+    data: Path, url: str, pattern: str, say: Callable[[str], None]
+) -> Iterator[tuple[Path, Callable[[], None]]]:
+    """Yield a temporary node, and a function that has it read the runs that match a glob. Raises CommandError.
+
+    A live run renews its lease, so one listing shows which runs to read. The others are read ever less often.
+    """
+    seen: dict[str, tuple[Info, float]] = {}  # each run's lease, and since when it has been so
+    due_at: dict[str, float] = {}
+
+    def refresh() -> None:
+        ensure_agent(directory)
+        now = time.monotonic()
+        for info in bucket.objects(prefix):
+            run = info.key.removeprefix(prefix).removesuffix(".json")
+            if run not in seen or seen[run][0] != info:
+                seen[run] = (info, now)
+                due_at[run] = now
+            if now >= due_at[run] and fnmatchcase(run, pattern.partition("/")[0]):
+                due_at[run] = now + min(IDLE_SECONDS_MAX, (now - seen[run][1]) / 2)
+                try:
+                    _adopt_run(directory, run, say)
+                    lease = BucketLease(location, run, say)
+                    lease.read()
+                    for other in lease.watches:
+                        _adopt_run(directory, other, say)
+                except SporeError as error:
+                    say(f"{run} cannot be read: {error}")
+
+    with _bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
+        run_names(location)  # fail now if the bucket or the credentials are wrong
+        prefix = location.key(LEASES)
+        with _temporary_node(data, location, "follow") as directory:
+            yield directory, refresh
 
 
 def _no_such_run_error(url: str, name: str) -> CommandError:

@@ -10,6 +10,7 @@ from typing import Any
 
 from node.ipc.errors import AgentResponseError, CommandError
 from node.restore.publication import Aside, move
+from node.restore.refresh import Refresh
 from node.restore.retired import kept_snapshots, retired_listing, retired_snapshots
 from node.restore.selection import Selection
 from node.restore.source import LOCAL_CODES
@@ -36,8 +37,10 @@ _COMMON_FIELDS = (
 class RunSaves:
     """The saves of one run, which may have none. Methods raise CommandError."""
 
-    def __init__(self, directory: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str, records: Path | None = None) -> None:
+        """`records` is the user's data directory, if `directory` is a temporary one."""
         self._directory = directory
+        self._records = records or directory
         self._name = short_name(name)
         is_run = "/" not in self._name  # and not one host or one further directory of a run
         self._known = Saves(directory, self._name, Path()).rows() if is_run else []
@@ -89,6 +92,7 @@ class RunSaves:
         keep_extra: bool,
         warn: Callable[[str], None],
         only: Selection | None = None,
+        follows: bool = False,
     ) -> Restored:
         """Restore a snapshot. The current one comes with the current save, or with the save whose id is `snapshot`.
 
@@ -98,18 +102,20 @@ class RunSaves:
         is_current = at is None and not (node or snapshot)
         step = self.current() if is_current else self.with_id(snapshot)
         options: dict[str, Any] = {"keep_extra": keep_extra, "warn": warn, "salvage": True}
+        options |= {"records": self._records, "follows": follows}
         if snapshot and not step and snapshot not in (row["snapshot"] for row in self._kept()):
             retired = {row["snapshot"]: row for row in retired_snapshots(self._directory, self._name, warn)}
             if ids := retired.get(snapshot, {}).get("with_saves"):
                 return self._restore_retired(folder, [retired[each] for each in ids], only, warn)
             options["retired"] = retired.get(snapshot)
+        self._disown_lost_saves(folder)
         if not step:  # a save always comes with the current snapshot
             options |= {"at": at, "node": node, "snapshot": snapshot}
         if only is not None:
             others = [] if snapshot else self._selectable_saves(at, node)
             return self._restore_selection(folder, step, others, only, options)
         if not step:
-            if self._rows and not (is_current and self._rows[0].get("replaced")):
+            if self._rows and not follows and not (is_current and self._rows[0].get("replaced")):
                 listing = f"`spore restore {self._name} --list`"
                 warn(f"none of the checkpoints that several hosts wrote is restored; see {listing}")
             return restore(self._directory, self._name, folder, **options)
@@ -117,6 +123,17 @@ class RunSaves:
         if is_current and not newest["available"]:
             warn(f"{newest['path']} is skipped, because some of it is on no reachable node")
         return self._restore_with_step(folder, step, options)
+
+    def _refresh(self, folder: Path) -> Refresh:
+        return Refresh(os.path.realpath(folder), self._records)
+
+    def _disown_lost_saves(self, folder: Path) -> None:
+        """Make the restored files count as the user's if one of their saves is no longer available in the cluster."""
+        if lost := {row["path"] for row in self._known if row["whole"] and not row["available"]}:
+            refresh = self._refresh(folder)
+            if lost & refresh.record.saves:
+                refresh.record.written.clear()
+                refresh.note((), ())
 
     def _restore_retired(
         self, folder: Path, step: list[Row], only: Selection | None, warn: Callable[[str], None]
@@ -137,13 +154,18 @@ class RunSaves:
         """Restore the current snapshot, and then all ranks' files of one step's saves. The result counts both.
 
         The snapshot has the run's other files, such as its logs. Its restore leaves the saves' paths alone, so that
-        local files that equal the saves' need no download.
+        local files that equal the saves' need no download. The saves of an earlier restore stay until these are whole.
         """
-        restored = restore(self._directory, self._name, folder, leave=[save["path"] for save in step], **options)
+        leave = self._refresh(folder).record.saves | {save["path"] for save in step}
+        restored = restore(self._directory, self._name, folder, leave=leave, **options)
         saves = Saves(self._directory, self._name, folder.resolve())
-        aside = Aside(str(folder.resolve()))
+        aside = self._refresh(folder)
+        earlier = aside.record.saves
+        aside.record.saves = set()
         with self._salvaging(step, folder, None, aside, restored):
             saves.restore_step(step, Recipient(may_take_host_files=True), aside)
+            if not options["keep_extra"]:
+                aside.move(earlier - aside.record.saves)
             restored.files += sum(save["files"] for save in step)
             restored.bytes += sum(save["size"] for save in step)
         restored.checkpoint = step[0]["path"]
@@ -199,7 +221,7 @@ class RunSaves:
             by_path.setdefault(save["path"], save)
         selected = [save for save in by_path.values() if _is_selected(saves, save, only)]
         restored = restore(self._directory, self._name, folder, leave=list(by_path), only=only, **options)
-        aside = Aside(str(folder.resolve()))
+        aside = self._refresh(folder)
         for save in selected:
             with self._salvaging([save], folder, only, aside, restored):
                 files = saves.selected_files(save, only)

@@ -27,7 +27,7 @@ from storage.portable.destination import append_blocks
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Blocks, Download, Needs, Row
 from storage.portable.walk import ignore_error, walk
-from storage.snapshots.entries import RESTORING
+from storage.snapshots.entries import RESTORING, Entry
 
 
 class _Match(Enum):
@@ -46,22 +46,31 @@ class LocalFiles:
     different: list[str] = field(default_factory=list)  # these must be moved aside
 
 
-def compare_with_save(checkpoint: Path, files: Sequence[Row], needs: Needs) -> LocalFiles:
+def compare_with_save(folder: Path, save: str, files: Sequence[Row], needs: Needs, aside: Aside) -> LocalFiles:
     """Sort the local paths in a checkpoint directory by whether they equal the save's. Raises OSError.
 
     Equal files need no download. Different ones must be moved aside, so that the trainer loads only this save.
     """
+    checkpoint = folder / save
     saved = {row["path"]: row for row in files}
     saved |= needs.whole  # if hosts saved different files at one path, this host needs these
     is_partial = (checkpoint / PARTIAL).exists()
     local = LocalFiles()
-    for path, _ in walk(checkpoint, ignore_error):  # the directory may not exist yet
-        match = _compare_path(checkpoint / path, saved.get(path), is_partial)
+    for path, found in walk(checkpoint, ignore_error):  # the directory may not exist yet
+        is_current = path in saved and aside.is_current(_entry(save, saved[path]), found.stat(follow_symlinks=False))
+        match = _Match.EQUAL if is_current else _compare_path(checkpoint / path, saved.get(path), is_partial)
         if match is _Match.EQUAL:
             local.equal.add(path)
         elif match is _Match.DIFFERENT and path != PARTIAL:
             local.different.append(path)
     return local
+
+
+def _entry(save: str, file: Row) -> Entry:
+    """Describe a save's file for the record of restores, which does not use the numbers of parts."""
+    text = file["target"] if file["type"] == "l" else file["blake3"]
+    extents = ((1, 0, file["size"]),) if file["size"] else ()
+    return Entry(f"{save}/{file['path']}", 0, file["type"], 0, file["mtime_ns"], text, extents)
 
 
 def _compare_path(path: Path, saved: Row | None, may_be_sparse: bool) -> _Match:
@@ -107,6 +116,10 @@ class SaveDownload:
             _publish(staging, checkpoint)
         except FileError as error:
             raise CommandError(f"{self.save['name']}: {error}", code=Code.DATA_DAMAGED) from error
+        top = self.save["path"]
+        entries = [_entry(top, file) for file in needs.whole.values()]
+        written = [f"{top}/{path}" for path in needs.whole if path not in local.equal]
+        aside.note([Entry(top, 0, "d", 0, 0), *entries], [top, *written], top)
         shutil.rmtree(staging, ignore_errors=True)
         _remove_with_parent_if_empty(staging.parent)
 

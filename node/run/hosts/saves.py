@@ -113,7 +113,7 @@ class Saves:
                 code=Code.CONFLICT,
             )
         needs = needs_of(files, recipient.host, recipient.only_own_ranks)
-        local = compare_with_save(self.folder / save["path"], files, needs)
+        local = compare_with_save(self.folder, save["path"], files, needs, aside)
         SaveDownload(self.folder, save, recipient.host, self._blocks).run(needs, local, aside)
 
     def is_copied_in(self, save: Row, listing: Listing) -> bool:
@@ -142,7 +142,7 @@ class Saves:
         checkpoint = self.folder / save["path"]
         needs = needs_of(files, 0, same_ranks=False)
         needs.is_partial = (checkpoint / PARTIAL).exists()  # a few more files do not complete it
-        local = compare_with_save(checkpoint, files, needs)
+        local = compare_with_save(self.folder, save["path"], files, needs, aside)
         affected = set(needs.whole)
         for path in needs.whole:
             affected.update(str(parent) for parent in Path(path).parents)

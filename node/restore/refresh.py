@@ -1,0 +1,134 @@
+"""Lets `spore restore` replace the files that an earlier one wrote, so that only the user's data is set aside.
+
+A record outside the destination lists those files. A file is deleted only after its content has been compared with the
+record, so a lost or outdated record only sets more files aside. `spore run` neither reads nor writes the record.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+
+from node.host.atomic_files import replace_file
+from node.restore.logs import EVENTS, disguised
+from node.restore.plan import is_same
+from node.restore.publication import Aside, writable
+from storage.portable.sqlite_files import SQLITE_LOGS
+from storage.portable.walk import ignore_error, walk
+from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
+from storage.snapshots.stamps import stamp_of
+
+RECORDS = "restored"
+
+
+@dataclass(slots=True)
+class RestoreRecord:
+    """The result of the earlier restores into one directory."""
+
+    source: str = ""  # the name and the line of the last snapshot
+    time: float = 0.0  # of that snapshot
+    entries: dict[str, Entry] = field(default_factory=dict)  # each has the stamp of the local file, or 0
+    written: set[str] = field(default_factory=set)  # the other entries were equal already, and are the user's
+    saves: set[str] = field(default_factory=set)  # the paths of multi-host saves
+
+
+class Refresh(Aside):
+    """Deletes the unchanged files of earlier restores, and sets other paths aside. `data` is the data directory."""
+
+    def __init__(self, root: str, data: Path) -> None:
+        super().__init__(root)
+        self._file = _records_in(data) / sha256(os.fsencode(root)).hexdigest()
+        self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
+        self.record = RestoreRecord()
+        with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
+            source, time, rows, written, saves = json.loads(self._file.read_bytes())
+            entries = {path: entry for path, entry in map(parse, rows) if entry}
+            self.record = RestoreRecord(source, float(time), entries, entries.keys() & written, {*saves})
+
+    def is_current(self, entry: Entry, status: os.stat_result) -> bool:
+        known = self.record.entries.get(entry.path)
+        state = (entry.text, entry.mtime_ns, stamp_of(status))
+        return known is not None and (known.text, known.mtime_ns, known.stamp) == state
+
+    def may_overwrite(self, path: str) -> bool:
+        if path not in self.record.written:
+            return False
+        local = f"{self._root}/{path}"
+        for suffix in SQLITE_LOGS:
+            with suppress(OSError):
+                if os.path.getsize(local + suffix):
+                    return False  # the user's changes in it need this database
+        with suppress(OSError):
+            status = os.lstat(local)
+            if path not in self._compared and is_same(self.record.entries[path]._replace(stamp=0), status, local):
+                self._compared[path] = stamp_of(status)
+            return self._compared.get(path) == stamp_of(os.lstat(local))
+        return False
+
+    def delete_written(self, top: str, selects: Callable[[str], bool] = bool) -> None:
+        """Delete the unchanged files of earlier restores at or below a path, and their empty directories."""
+        for path in self._bottom_up(top):
+            local = f"{self._root}/{path}"
+            with suppress(OSError), writable(os.path.dirname(local)):
+                if selects(path) and self.may_overwrite(path):
+                    os.unlink(local)
+                elif path in self.record.written:
+                    os.rmdir(local)
+
+    def move(self, paths: Iterable[str]) -> None:
+        for top in paths:
+            self.delete_written(top)
+            name = top
+            for path in self._bottom_up(top):
+                name = self._disguise(path)
+            super().move([name])
+
+    def _disguise(self, path: str) -> str:
+        """Rename an event file that is about to be set aside. Return the path that it has now."""
+        if EVENTS not in os.path.basename(path):
+            return path
+        target = disguised(path)
+        while os.path.lexists(f"{self._root}/{target}"):
+            target += "~"
+        with suppress(PermissionError):
+            os.rename(f"{self._root}/{path}", f"{self._root}/{target}")
+            return target
+        return path
+
+    def _bottom_up(self, top: str) -> list[str]:
+        """List the existing paths at or below `top`, each directory after its contents. No symlink is followed."""
+        paths = []
+        with suppress(OSError):
+            if stat.S_ISDIR(os.lstat(f"{self._root}/{top}").st_mode):
+                paths = [f"{top}/{path}" for path, _ in walk(f"{self._root}/{top}", ignore_error)]
+            return [*paths[::-1], top]
+        return []
+
+    def note(self, entries: Iterable[Entry], written: Collection[str], save: str = "") -> None:
+        record = self.record
+        for entry in entries:
+            with suppress(OSError):
+                status = os.lstat(f"{self._root}/{entry.path}")
+                is_untouched = (status.st_size, status.st_mtime_ns) == (entry.size, entry.mtime_ns)
+                record.entries[entry.path] = entry._replace(stamp=stamp_of(status) if is_untouched else 0)
+        rows = [entry for path, entry in record.entries.items() if os.path.lexists(f"{self._root}/{path}")]
+        record.written = record.entries.keys() & {*record.written, *written}
+        record.saves = record.entries.keys() & {*record.saves, save}
+        with suppress(OSError):  # the restore itself has succeeded
+            self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
+            content = json.dumps([record.source, record.time, rows, [*record.written], [*record.saves]])
+            replace_file(self._file, content.encode())
+
+
+def _records_in(data: Path) -> Path:
+    """Return the directory of this user's records. The data directory may be another user's, or absent."""
+    with suppress(OSError):
+        if data.stat().st_uid == os.geteuid():
+            return data / RECORDS
+    return Path(os.path.expanduser("~/.cache/spore"), RECORDS)
