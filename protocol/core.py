@@ -197,6 +197,7 @@ class NodeCore:
             e.DiskChanged: self._on_disk_changed,
             e.VolumeMeasured: self.held_saves.on_measured,
             e.FleetChanged: self._on_fleet_changed,
+            e.ScopeChanged: self._on_scope_changed,
             e.Timer: self._on_timer,
             e.Scanned: self._on_scanned,
             e.HeldChecked: self._on_held_checked,
@@ -540,6 +541,10 @@ class NodeCore:
         self.sweep.hurry(self.ctx.now_ms)
         self._replan()
         self._advertise_backlog()
+
+    def _on_scope_changed(self, event: e.ScopeChanged) -> None:
+        assert self.link is not None
+        self.link.change_scope(event.scope)
 
     # --- peers ---
 

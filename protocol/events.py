@@ -423,6 +423,13 @@ class FleetChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class ScopeChanged:
+    """This guest has a certificate with another scope."""
+
+    scope: GuestScope
+
+
+@dataclass(frozen=True, slots=True)
 class Timer:
     token: str
 
@@ -534,6 +541,7 @@ Event = (
     | DiskChanged
     | VolumeMeasured
     | FleetChanged
+    | ScopeChanged
     | Timer
     | Scanned
     | Flush

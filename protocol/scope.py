@@ -82,6 +82,24 @@ def guest_scope(
     return scope
 
 
+def widened(own: GuestScope, granted: GuestScope, is_repeated: bool) -> GuestScope:
+    """Return the scope of a guest that presents another token. It keeps as many of its newest patterns as fit.
+
+    A token that it has used before changes nothing if it adds nothing, so that two lines can alternate.
+    """
+    if is_repeated and {*granted.read} <= {*own.read} and {*granted.write} <= {*own.write}:
+        return own
+    reads = [pattern for pattern in own.read if pattern not in granted.read]
+    writes = [pattern for pattern in own.write if pattern not in granted.write]
+    while reads or writes:
+        quota_bytes = max(own.quota_bytes, granted.quota_bytes) if writes else granted.quota_bytes
+        scope = GuestScope((*granted.read, *reads), (*granted.write, *writes), quota_bytes, granted.token_id)
+        if len(scope.encode()) <= SCOPE_CHARACTERS_MAX:
+            return scope
+        max(reads, writes, key=len).pop()
+    return granted
+
+
 def check_quota(quota_bytes: int) -> None:
     """Raises ScopeError unless a token may have this quota."""
     if not 0 < quota_bytes <= QUOTA_BYTES_MAX:

@@ -1,7 +1,7 @@
 # A managed spot job that continues on a new machine after each preemption, without a bucket. On an issuer that the
 # machines can reach, in a checkout of spore:
 #
-#   uv run deploy/standalone.py
+#   spore invite --build x86_64
 #   export SPORE_INVITE="$(spore invite --guest --write 'run7/*' --uses 100 --ttl 7d)"
 #   sky jobs launch deploy/spot/skypilot.yaml --workdir ~/my-project --secret SPORE_INVITE
 #

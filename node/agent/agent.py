@@ -487,6 +487,10 @@ class Agent(AgentContext):
 
     def change_fleet(self, fleet: Fleet) -> None:
         """Apply a changed cluster configuration. Limits, artifact kinds and peers change without a restart."""
+        scope = self.contexts.identity.facts.scope
+        if scope and self._scope not in (None, scope):  # a reload has read the certificate of another token
+            self._scope = scope
+            self.post(e.ScopeChanged(scope))
         self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop, bool(self._scope))
         for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
             self.report(

@@ -96,6 +96,7 @@ class Connection:
     reused: bool = False
     idle_since: float = 0.0
     round_trips: RoundTrips = field(default_factory=RoundTrips)
+    serial: int = 0  # of our certificate when it was opened; the peer applies that one's scope
 
     def send_request(self, method: str, path: str, headers: dict[str, str]) -> None:
         self.stream.expect_acknowledged(CONNECT_SECONDS)  # detects an idle connection whose path has died
@@ -208,10 +209,12 @@ class Connections:
         connection.stream.close()
 
     def prune(self) -> None:
-        """Close connections that have been idle too long. Every `take` also does this."""
+        """Close connections that have been idle too long, or predate our certificate. Every `take` also does this."""
         oldest = time.monotonic() - max(0.0, self.timeouts.idle_seconds - KEPT_SECONDS_SPARE)
+        serial = self._contexts.identity.facts.serial
         with self._lock:
-            stale = [each for idle in self._kept.values() for each in idle if each.idle_since < oldest]
+            kept = [each for idle in self._kept.values() for each in idle]
+            stale = [each for each in kept if each.idle_since < oldest or each.serial != serial]
             fresh = {peer: [each for each in idle if each not in stale] for peer, idle in self._kept.items()}
             self._kept = {peer: idle for peer, idle in fresh.items() if idle}
         for connection in stale:
@@ -242,7 +245,8 @@ class Connections:
             sock = socket.create_connection((match[1], int(match[2])), CONNECT_SECONDS)
         except (OSError, OverflowError) as error:
             raise UnreachableError(f"{peer} cannot be reached at {address}: {error}") from error
-        return Connection(peer, self._secured(sock, peer, address, job), round_trips=self.round_trips)
+        serial = self._contexts.identity.facts.serial
+        return Connection(peer, self._secured(sock, peer, address, job), round_trips=self.round_trips, serial=serial)
 
     def _secured(self, sock: socket.socket, peer: NodeId, address: str, job: Job) -> Stream:
         try:

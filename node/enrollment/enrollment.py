@@ -81,7 +81,10 @@ class Enrollment:
     async def _prepare(self, request: JoinRequest, grant: TokenGrant) -> None:
         """Check a guest's name, or list a persistent joiner in the configuration. Raises JoinRejectedError."""
         context = self._context
-        if grant.scope and (refusal := context.core.guests.refusal(request.node, request.token_id)):
+        former = request.former
+        claimed = "" if former and not former.is_revoked else request.node  # its certificate proves a node's name
+        earlier = former.rights.scope.token_id if former and former.rights.scope else request.token_id
+        if grant.scope and (refusal := context.core.guests.refusal(claimed, request.token_id, earlier)):
             raise JoinRejectedError("guest", refusal)
         if request.features and not grant.scope:  # or guests would be refused until the new member's agent has started
             context.post(declared(request.node, request.features))

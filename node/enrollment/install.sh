@@ -6,6 +6,7 @@
 #   _bundles    one line for each machine type: the type, the archive's SHA-256 and its name
 #   _ephemeral  1 if the token admits ephemeral nodes, whose hostnames need not be unique
 #   _limit      the upload limit of a persistent node, or nothing
+#   _second     where a second node is, below the data directory, if the first cannot use the token
 #
 # The command inherits this shell's environment, so variables are set in subshells or begin with an underscore.
 # shellcheck shell=sh disable=SC2154
@@ -19,7 +20,7 @@ _check_platform() (
     system="$(uname -s) $(uname -m)"
     [ "${system% *}" = Linux ] || _fail "this machine is $system, and spore needs Linux; nothing was installed"
     [ -n "$_release" ] || _fail "the issuer has no bundle for $system; nothing was installed." \
-        "Build one there with \`uv run deploy/standalone.py --machine ${system#* }\`, and run \`spore invite\` again"
+        "Build one there with \`spore invite --build ${system#* }\`, and run \`spore invite\` again"
     libc=$(getconf GNU_LIBC_VERSION 2>/dev/null)
     case $libc in
     "glibc 2.2"[89]* | "glibc 2."[3-9][0-9]* | "glibc "[3-9]*) ;;
@@ -98,11 +99,11 @@ _remember() (
 
 _join() (
     name=${SPORE_NODE:-}
-    if [ -z "$name" ] && [ -n "$_ephemeral" ]; then
+    if [ -z "$name" ] && [ -n "$_ephemeral" ] && [ ! -e "$_data/identity/node.pem" ]; then
         host=$(uname -n | cut -d. -f1 | tr A-Z a-z | tr -cs 'a-z0-9\n' - | cut -c1-40 | sed 's/^-//; s/-$//')
         name=${host:-node}-$(od -An -N3 -tx1 /dev/urandom | tr -d ' ')
     fi
-    printf %s "${SPORE_TOKEN:-}" | "$_spore" join - ${name:+--node "$name"} ${_limit:+--limit "$_limit"} >&2
+    printf %s "${SPORE_TOKEN:-}" | "$_spore" join - ${name:+--node "$name"} ${_limit:+--limit "$_limit"} "$@" >&2
 )
 
 trap 'exit 143' INT TERM # PID 1 ignores signals without a handler
@@ -123,9 +124,13 @@ _sweep
 [ -e "$_prefix/current" ] || ln -sfn "releases/$_release" "$_prefix/current"
 _link
 _remember
-# `spore run` joins by itself, and waits for the issuer.
-if [ "${1:-}$_ephemeral" != run1 ] && [ ! -e "${SPORE_DIR:-$_home/.spore}/identity/node.pem" ]; then
-    _join || exit
+_data=${SPORE_DIR:-$_home/.spore}
+if [ ! -e "$_data/identity/node.pem" ]; then
+    [ "${1:-}$_ephemeral" = run1 ] || _join || exit # `spore run` joins by itself, and waits for the issuer
+elif [ "${1:-}" != run ]; then
+    # If the token is refused, the node keeps the rights that it has.
+    if [ $# = 0 ]; then _join --start; elif [ -n "$_ephemeral" ]; then _join; fi
+    [ ! -e "$_data/$_second/identity/node.pem" ] || export SPORE_DIR="$_data/$_second"
 fi
 unset SPORE_INVITE # in which templates keep this line, and so the token
 [ $# != 0 ] || set -- start

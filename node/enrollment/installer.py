@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.enrollment.join import second_node_of
 from node.host.atomic_files import replace_file
 from node.network.listener import INSTALL_PATH
-from node.pki.tokens import parse_token
+from node.pki.tokens import Token, parse_token
 
 BUNDLES = "bundles"
 BUNDLE_NAME = re.compile(r"spore-(?P<version>[0-9][\w.+]*)-[0-9a-f]{10}-linux-(?P<machine>\w+)\.tar\.gz", re.ASCII)
@@ -29,7 +30,7 @@ _STEPS = (
     "_u=http://{address}{path}${{_k%% *}}/$_d",
     '_s=$({{ cat ~/.local/share/spore/$_d||curl -gfm30 -x "" $_u||http_proxy= wget -T30 -t1 -O- $_u;}} 2>/dev/null)',
     '[ "$(printf %s "$_s"|sha256sum)" = "$_d  -" ]&&eval "$_s"',
-    'echo "spore: got no intact installer; check SPORE_TOKEN and the issuer">&2',
+    'echo "spore: no intact installer; issuer down or SPORE_TOKEN expired? Run spore invite">&2',
     "exit 1",
 )
 
@@ -56,7 +57,7 @@ def install_command(bundles: list[Bundle], token: str, variables: Mapping[str, s
     The line sets `variables` besides the token. `limit` is the upload limit of a persistent node.
     """
     parsed = parse_token(token)
-    script = _script(bundles, parsed.ephemeral, limit)
+    script = _script(bundles, parsed, limit)
     digest = hashlib.sha256(script).hexdigest()
     replace_file(bundles[0].path.with_name(digest), script, concurrent=True)
     steps = ";".join(_STEPS).format(digest=digest, address=parsed.addresses[0], path=INSTALL_PATH)
@@ -64,12 +65,13 @@ def install_command(bundles: list[Bundle], token: str, variables: Mapping[str, s
     return shlex.join(["env", *settings, "sh", "-c", steps, "spore"])
 
 
-def _script(bundles: list[Bundle], is_ephemeral: bool, limit: str) -> bytes:
+def _script(bundles: list[Bundle], token: Token, limit: str) -> bytes:
     """Return the script without a final newline, which the shell's command substitution would drop."""
     rows = []
     for bundle in bundles:
         with bundle.path.open("rb") as file:
             rows.append(f"{bundle.machine} {hashlib.file_digest(file, 'sha256').hexdigest()} {bundle.path.name}")
-    values = {"_bundles": "\n".join(rows), "_ephemeral": "1" if is_ephemeral else "", "_limit": limit}
+    values = {"_bundles": "\n".join(rows), "_ephemeral": "1" if token.ephemeral else "", "_limit": limit}
+    values["_second"] = second_node_of(token)
     head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
     return (head + Path(__file__).with_name("install.sh").read_text()).rstrip("\n").encode()

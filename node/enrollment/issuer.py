@@ -1,11 +1,12 @@
 """The issuer's side of joining and renewal. `Issuer` grants certificates, and `JoinServer` is its public endpoint.
 
-Joiners are unauthenticated, so the endpoint serves only two small requests, one at a time and with a timeout:
+Joiners are unauthenticated, so the endpoint serves only three small requests, one at a time and with a timeout:
 
 | request | response |
 |---|---|
 | `GET /v1/ca` | the CA certificate, which the joiner compares with the pin in its token |
 | `POST /v1/join` {token_id, secret, node, csr, ...} | {cluster, ca, certificate, hosts_file, ...}, or {error, reason} |
+| `POST /v1/rejoin`, also with {certificate, renewal_csr} | the same; see `rejoin` |
 
 It also passes the requests for the bundle to `downloads`.
 """
@@ -23,6 +24,7 @@ from aiohttp import web
 
 from node.enrollment.downloads import Downloads
 from node.enrollment.host_entry import Whereabouts, whereabouts_of
+from node.enrollment.rejoin import FormerCertificate, Rights, verify_former
 from node.network.app_server import AppServer
 from node.network.listener import INSTALL_PATH
 from node.network.web import RenewalRejectedError, hung_up
@@ -68,6 +70,9 @@ class JoinRequest:
     csr_pem: bytes
     whereabouts: Whereabouts = field(default_factory=Whereabouts)
     features: tuple[str, ...] = ()  # those that this release knows too
+    certificate_pem: bytes = b""  # of a node that rejoins
+    renewal_csr_pem: bytes = b""  # for that certificate's key
+    former: FormerCertificate | None = None  # once the issuer has verified both
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +122,11 @@ class Issuer:
         """Return a joiner's certificate. Raises JoinRejectedError, or OSError if the token store cannot be written."""
         try:
             check_node(request.node)
-            key_sha256 = csr_key_sha256(request.csr_pem)
             if not self._identity().issuer:
                 raise JoinRejectedError("issuer", "this node has no CA key yet: run `spore issuer NODE` on an issuer")
             now = self._clock()
+            request = self._verified(request, now)
+            key_sha256 = csr_key_sha256(request.csr_pem)
             with self._tokens.redeem(
                 request.token_id,
                 request.secret,
@@ -130,18 +136,14 @@ class Issuer:
                 revocations=self._revocations,
                 exposures=self._exposures,
             ) as grant:
-                self._refuse_taken_name(request.node, self._status_of(request.node))
-                self._prepare(request, grant)
-                status = self._status_of(request.node)
-                if not (status.listed or grant.ephemeral):
-                    raise JoinRejectedError("unlisted", f"node {request.node!r} was not added to the hosts file: retry")
+                rights = self._admit(request, grant)
                 certificate = self._identity().issue(
                     request.csr_pem,
                     request.node,
-                    ephemeral=grant.ephemeral or status.ephemeral,
+                    ephemeral=rights.ephemeral,
                     now=now,
-                    joined_at=grant.joined_at,
-                    scope=replace(parse_scope(grant.scope), token_id=request.token_id) if grant.scope else None,
+                    joined_at=rights.joined_at,
+                    scope=rights.scope,
                 )
             return certificate
         except TokenRejectedError as error:
@@ -150,6 +152,34 @@ class Issuer:
             raise JoinRejectedError("unusable", str(error)) from error
         except (IdentityError, ScopeError, TokenStoreDamagedError) as error:
             raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {error}") from error
+
+    def _verified(self, request: JoinRequest, now: float) -> JoinRequest:
+        """Verify a rejoining node's certificate. The node keeps its key, unless that was revoked and may be stolen."""
+        if not request.certificate_pem:
+            return request
+        former = verify_former(
+            self._identity(), request.node, request.certificate_pem, request.renewal_csr_pem, now, self._revocations
+        )
+        return replace(
+            request, former=former, csr_pem=request.csr_pem if former.is_revoked else request.renewal_csr_pem
+        )
+
+    def _admit(self, request: JoinRequest, grant: TokenGrant) -> Rights:
+        """Check the name of a joiner with a valid token, and return its rights. Raises JoinRejectedError."""
+        former = request.former
+        status = self._status_of(request.node)
+        if former is None or former.is_revoked:
+            self._refuse_taken_name(request.node, status)
+        scope = replace(parse_scope(grant.scope), token_id=request.token_id) if grant.scope else None
+        granted = Rights(grant.ephemeral or (status.listed and status.ephemeral), grant.joined_at, scope)
+        rights = former.rights_with(granted, grant.repeated) if former else granted
+        if rights is None:
+            raise JoinRejectedError("guest", f"the token would demote the member {request.node}: choose another name")
+        if former is None or rights is not former.rights:
+            self._prepare(request, grant)
+        if not (self._status_of(request.node).listed or rights.ephemeral):
+            raise JoinRejectedError("unlisted", f"node {request.node!r} was not added to the hosts file: retry")
+        return rights
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
         """Return a new certificate for an authenticated node, followed by the CAs. Raises RenewalRejectedError."""
@@ -217,6 +247,7 @@ class JoinServer(AppServer):
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         app.router.add_get("/v1/ca", self._authority)
         app.router.add_post("/v1/join", self._join)
+        app.router.add_post("/v1/rejoin", self._join)  # an older issuer would ignore the certificate, and lacks this
         self._downloads = downloads
         if downloads is not None:
             app.router.add_get(INSTALL_PATH + "{key}/{name}", downloads.serve, name="install", allow_head=False)
@@ -305,6 +336,10 @@ def _read_request(body: bytes, remote: str) -> JoinRequest:
         secret, csr = bytes.fromhex(texts["secret"]), texts["csr"].encode()
         stated = str(fields.get("features", "")).split()
         features = tuple(feature for feature in FEATURES if feature in stated)
-        return JoinRequest(texts["token_id"], secret, texts["node"], csr, whereabouts_of(fields, remote), features)
-    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        certificate, renewal_csr = (fields.get(name, "").encode() for name in ("certificate", "renewal_csr"))
+        whereabouts = whereabouts_of(fields, remote)
+        return JoinRequest(
+            texts["token_id"], secret, texts["node"], csr, whereabouts, features, certificate, renewal_csr
+        )
+    except (AttributeError, ValueError, TypeError, KeyError, RecursionError) as error:
         raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

@@ -15,7 +15,7 @@ import json
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from node.enrollment.host_entry import PORTS_MAX, Whereabouts
@@ -23,9 +23,10 @@ from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write
 from node.enrollment.membership import note_join
 from node.host.addresses import is_free_port, source_address
 from node.host.atomic_files import open_lock
+from node.ipc.address import SECOND_NODES
 from node.pki.admission import PeerRejectedError
-from node.pki.certificates import CertificateError
-from node.pki.identity import Identity, IdentityError, begin_join, install_identity
+from node.pki.certificates import CertificateError, key_matches
+from node.pki.identity import Identity, IdentityError, abandon_join, begin_join, install_identity, replace_certificate
 from node.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
@@ -64,12 +65,15 @@ class Joined:
 
 
 @dataclass(frozen=True, slots=True)
-class _Granted:
+class Granted:
+    """An issuer's response."""
+
     ca_pem: bytes
     certificate_pem: bytes
     hosts_file: bytes
     seeds: tuple[str, ...]
     config: ConfigVersion | None
+    has_new_key: bool = True
 
 
 def join_cluster(
@@ -90,16 +94,14 @@ def join_cluster(
     """
     try:
         parsed = parse_token(token)
-        if clock() > parsed.expires_at:
-            raise TokenError("the token has expired: make a new one with `spore token` (or set this machine's clock)")
+        _check_expiry(parsed, clock())
         csr = begin_join(directory, node, anew=anew, pin=parsed.ca_pin)
         with _stopped(directory):
             question = _question(parsed, node, csr, whereabouts or Whereabouts())
             granted = _ask_issuers([*issuers, *parsed.endpoints()], parsed, question, clock)
             write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
             write_installed(directory, granted.config)
-            note_join(directory)
-            forget_cluster(directory / MANIFEST, node)
+            _forget(directory, node)
             identity = install_identity(
                 directory,
                 granted.ca_pem,
@@ -109,15 +111,71 @@ def join_cluster(
                 now=clock(),
                 anew=anew,
             )
-    except sqlite3.Error as error:
-        why = f"{directory / MANIFEST} cannot be used ({error}): move it aside and join again"
-        raise JoinError(why, Code.MANIFEST_ERROR) from error
     except (TokenError, IdentityError, SchemaTooNewError, ValueError) as error:
         raise JoinError(str(error), code_of(error)) from error
     except OSError as error:
         why = f"{directory} cannot be written ({error.strerror or error}): join as its owner"
         raise JoinError(why, code_of(error)) from error
     return Joined(identity, directory / HOSTS_FILE, granted.seeds)
+
+
+def second_node_of(token: Token) -> str:
+    """Return the relative data directory of the node for a token that a machine's first node cannot use."""
+    return f"{SECOND_NODES}/{token.ca_pin[:12]}"
+
+
+def request_rejoin(
+    token: Token,
+    identity: Identity,
+    whereabouts: Whereabouts,
+    issuers: Sequence[tuple[str, str]],
+    clock: Callable[[], float],
+) -> Granted:
+    """Present a token with this node's certificate, which stays as it is. Raises JoinError, IdentityError, OSError."""
+    _check_expiry(token, clock())
+    directory = identity.folder.parent
+    question = _question(token, identity.node, begin_join(directory, identity.node, anew=True), whereabouts)
+    question |= {"certificate": identity.certificate_pem.decode(), "renewal_csr": identity.renewal_csr().decode()}
+    needs_new_key = False
+    try:
+        granted = _ask_issuers([*issuers, *token.endpoints()], token, question, clock)
+        needs_new_key = not key_matches(identity.key_path.read_bytes(), granted.certificate_pem)
+        return replace(granted, has_new_key=needs_new_key)
+    finally:
+        if not needs_new_key:
+            abandon_join(directory)
+
+
+def install_grant(
+    directory: Path, identity: Identity, granted: Granted, token: Token, now: float, forgets: bool
+) -> None:
+    """Install the result of `request_rejoin`. `forgets` clears the replicated rows, and needs a stopped agent."""
+    write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
+    write_installed(directory, granted.config)
+    if forgets:
+        with _stopped(directory):
+            _forget(directory, identity.node)
+    if granted.has_new_key:
+        install_identity(
+            directory, granted.ca_pem, granted.certificate_pem, node=identity.node, pin=token.ca_pin, now=now, anew=True
+        )
+    else:
+        replace_certificate(identity, granted.certificate_pem + granted.ca_pem, now=now)
+
+
+def _check_expiry(token: Token, now: float) -> None:
+    if now > token.expires_at:
+        message = "the token has expired: make a new one with `spore token` (or set this machine's clock)"
+        raise JoinError(message, Code.TOKEN_INVALID)
+
+
+def _forget(directory: Path, node: str) -> None:
+    note_join(directory)
+    try:
+        forget_cluster(directory / MANIFEST, node)
+    except sqlite3.Error as error:
+        why = f"{directory / MANIFEST} cannot be used ({error}): move it aside and join again"
+        raise JoinError(why, Code.MANIFEST_ERROR) from error
 
 
 @contextmanager
@@ -147,7 +205,7 @@ def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[
 
 def _ask_issuers(
     issuers: Sequence[tuple[str, str]], token: Token, question: dict[str, object], clock: Callable[[], float]
-) -> _Granted:
+) -> Granted:
     """Try the issuers in order, until one grants the join or rejects it for a reason that holds at all of them."""
     problems, refusal = [], None
     for issuer, address in dict.fromkeys(issuers):
@@ -168,7 +226,7 @@ def _ask_issuers(
 
 def _ask_at(
     issuer: str, address: str, token: Token, question: dict[str, object], clock: Callable[[], float]
-) -> _Granted:
+) -> Granted:
     fetched = ask(address, unverified_join_context(), "GET", "/v1/ca")
     if fetched.status != 200:
         raise IssuerRequestError(f"{address} is not an issuer: it answered {fetched.status}")
@@ -179,10 +237,11 @@ def _ask_at(
     except (CertificateError, UnicodeDecodeError) as error:
         raise IssuerRequestError(f"{address} is not an issuer: {error}") from error
     body = json.dumps({**question, "source": source_address(split_address(address)[0])}).encode()
-    return _read_grant(address, ask(address, context, "POST", "/v1/join", body))
+    path = "/v1/rejoin" if "certificate" in question else "/v1/join"
+    return _read_grant(address, ask(address, context, "POST", path, body))
 
 
-def _read_grant(address: str, answered: Answered) -> _Granted:
+def _read_grant(address: str, answered: Answered) -> Granted:
     try:
         fields = json.loads(answered.body)
         if answered.status != 200:
@@ -191,7 +250,7 @@ def _read_grant(address: str, answered: Answered) -> _Granted:
             raise JoinError(message, code, final=fields.get("reason") not in _ASK_ANOTHER)
         seeds = tuple(str(seed)[:300] for seed in fields["seeds"][:SEEDS_MAX])
         ca, certificate, hosts_file = (fields[name].encode() for name in ("ca", "certificate", "hosts_file"))
-        return _Granted(ca, certificate, hosts_file, seeds, version_of(fields.get("config")))
+        return Granted(ca, certificate, hosts_file, seeds, version_of(fields.get("config")))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         why = f"the answer of {address} ({answered.status}) cannot be read: use the same version of spore"
-        raise JoinError(why, Code.PROTOCOL_ERROR) from error
+        raise JoinError(why, Code.PROTOCOL_ERROR, final=False) from error

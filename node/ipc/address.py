@@ -16,6 +16,7 @@ from pathlib import Path
 FOLDER_VARIABLE = "SPORE_DIR"
 
 SOCKET_NAME = "agent.sock"
+SECOND_NODES = "clusters"  # has the data directories of the nodes for tokens that this one cannot use
 LAPTOP_MARK = "laptop"  # if this file is next to the socket, the node holds no replicas and only dials out
 ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes, including the final NUL
 LINE_BYTES_MAX = 64 << 10  # for a request or a header; a name has at most 1 KiB, a `status` row a few KiB

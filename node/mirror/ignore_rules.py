@@ -132,6 +132,20 @@ def is_rule(name: str) -> bool:
     return name in (".gitignore", ".skyignore", ".git")
 
 
+def is_git_ignored(file: str) -> bool:
+    """Whether git ignores an absolute path, or its rules are unreadable. They are read once per process."""
+    try:
+        scope = _git_scope(os.path.dirname(file))
+    except OSError:
+        return True
+    return scope.ignores(file, False) and file not in scope.tracked
+
+
+@lru_cache(maxsize=1024)
+def _git_scope(folder: str) -> Scope:
+    return Scope() if folder == "/" else _inside(_git_scope(os.path.dirname(folder)), folder)
+
+
 def _from_above(folder: str) -> Scope:
     """Load the rules of a repository that encloses the source.
 

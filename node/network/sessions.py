@@ -225,11 +225,14 @@ class Sessions:
         refusal = self._refusal(peer)
         if refusal:
             raise DialError(refusal)
+        scope = self._contexts.identity.facts.scope
         connection, certificate = await open_socket(self._client, self._contexts, peer, address, self._limits)
         try:
             hello = await self._greet(connection, peer)
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=True)
+            if scope != self._contexts.identity.facts.scope:
+                raise DialError("this guest got a new scope during the handshake")
         except BaseException as error:  # close the connection on cancellation too
             code = error.close_code if isinstance(error, _RejectedError) else CODE_REFUSED
             why = str(error) or "the dial was cancelled"

@@ -173,6 +173,11 @@ def begin_join(directory: Path, node: str, *, anew: bool = False, pin: str = "")
     return csr
 
 
+def abandon_join(directory: Path) -> None:
+    """Delete the key of `begin_join`. It could be stolen with the node's own, which a later join must replace."""
+    shutil.rmtree(directory / _JOINING_FOLDER, ignore_errors=True)
+
+
 def install_identity(
     directory: Path,
     ca_pem: bytes,

@@ -141,6 +141,8 @@ class _Attempt:
         held.other_ranks.gather(options.hosts_seconds)
         self._is_stored_locally = prepare_directory(options)
         held.agent.connect(options)
+        if options.to is None:  # the token may be for a second node
+            self._options = replace(options, data=held.agent.directory)
         # With `--to`, read the earlier attempts' records from the bucket, or an existing run would look new.
         held.agent.adopt_from_bucket([options.name, *options.other_watch_names().values()])
 

@@ -63,7 +63,7 @@ class Registry:
     async def load(self) -> None:
         """Read the file. If it is damaged, log that and start without watches."""
         try:
-            self.registrations = await self._context.in_thread(_read, self.file)
+            self.registrations = await self._context.in_thread(read_registrations, self.file)
         except RegistryError as error:
             self.damage = Reason(error.code, f"{error}, and restart the agent")
             self._context.report(Report("error", "watch_stalled", f"{self.file} {self.damage}"))
@@ -103,7 +103,7 @@ class Registry:
         return {each.path: each for each in self.registrations if each.name == name}
 
 
-def _read(file: Path) -> list[Registration]:
+def read_registrations(file: Path) -> list[Registration]:
     """Parse a registry, ignoring the fields that a newer release has added. Raises RegistryError."""
     known_fields = {each.name for each in fields(Registration)}
     try:

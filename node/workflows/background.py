@@ -59,7 +59,7 @@ def ensure_agent(
         raise NoAgentError(
             f"there is no node at {directory}; pass its data directory, or create one with `spore init` or `spore join`"
         )
-    with usage_errors(writing=directory), _one_starter(directory):
+    with usage_errors(writing=directory), one_starter(directory):
         found = _start(directory, {**(defaults or {}), **os.environ})
     if found.started:
         _await_peer(directory, peers_seconds)
@@ -102,6 +102,11 @@ def script_process(directory: Path) -> int:
     return 0
 
 
+def has_identity(directory: Path) -> bool:
+    """Whether a data directory holds a node. A failed join leaves a key there, but no certificate."""
+    return os.path.exists(directory / "identity/node.pem")
+
+
 def is_locked(directory: Path) -> bool:
     """Return whether a process holds the agent's lock. An agent holds it until it has exited. Raises OSError."""
     with open_lock(directory / "lock") as lock:
@@ -140,8 +145,8 @@ def started_here(directory: Path, process: int) -> bool:
 
 
 @contextmanager
-def _one_starter(directory: Path) -> Iterator[None]:
-    """Lock the directory itself, so that concurrent commands do not start two agents."""
+def one_starter(directory: Path) -> Iterator[None]:
+    """Lock the directory itself, so that concurrent commands do not start two agents, or join twice."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

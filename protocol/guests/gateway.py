@@ -113,13 +113,13 @@ class Gateway:
 
     # --- admission ---
 
-    def refusal(self, node: NodeId = "", token_id: str = "") -> Reason:
-        """Return why an issuer may not admit guests now, or not this one, or `NO_REASON`."""
+    def refusal(self, node: NodeId = "", *token_ids: str) -> Reason:
+        """Return why an issuer may not admit guests now, or not this one of these tokens, or `NO_REASON`."""
         if older := self.capabilities.lacking(GUESTS):
             why = f"guests need every member to enforce scopes, and {', '.join(older[:10])} may not"
             return Reason(Code.PEER_TOO_OLD, f"{why}: {self._remedy(older[0])}")
         known = self.members.guests.get(node)
-        taken = known is not None and token_of(known) != token_id and node not in self.members.removed
+        taken = known is not None and token_of(known) not in token_ids and node not in self.members.removed
         if node and (taken or self.is_member(node)):
             why = f"the name {node} belongs to {'a guest of another token' if taken else 'a member'}: choose another"
             return Reason(Code.CONFLICT, why)

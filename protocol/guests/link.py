@@ -47,6 +47,14 @@ class GuestLink(AntiEntropy):
     def access(self) -> Access:
         return Access(self.ctx.node, self.scope, self.ctx.fleet)
 
+    def change_scope(self, scope: GuestScope) -> None:
+        """Reconnect and list again, because members read the scope from a session's certificate."""
+        self.scope = self.ctx.scope = scope
+        self._listed = {}
+        self._listing = {}
+        for peer in self.members.sessions:
+            self.ctx.emit(f.Hangup(peer, "this guest has a new scope"))
+
     def is_catching_up(self) -> bool:
         return not self._listed
 

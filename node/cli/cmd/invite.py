@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
 from node.cli.options import command
 from node.render.text import counted, in_time, print_result
@@ -13,15 +14,23 @@ from node.render.text import counted, in_time, print_result
 if TYPE_CHECKING:
     from node.enrollment.installer import Bundle
 
-BUILD = "uv run deploy/standalone.py"
+BUILD = "spore invite --build"
 
 
 # JSON: InstallingInvitation
 @command("spore invite", "spore invite --node gpu-4 --limit none")
 @click.option("--node", "name", metavar="NAME", help="The new node's name (default: its hostname).")
 @click.option("--limit", metavar="RATE", help="The new node's upload limit: 50 (MB/s), '1 Gbit/s' or none.")
+@click.option(
+    "--build",
+    metavar="MACHINE",
+    type=click.Choice(["x86_64", "aarch64"]),
+    help="Invite nobody, but build the standalone bundle for x86_64 or aarch64.",
+)
 @terms_options
-def invite(name: str | None, limit: str | None, directory: Path, as_json: bool, **terms: Any) -> None:
+def invite(
+    name: str | None, limit: str | None, build: str | None, directory: Path, as_json: bool, **terms: Any
+) -> None:
     """Print the command that adds a machine to the cluster.
 
     Run this on an issuer, and the printed command on the new machine. It joins the cluster, adds a persistent node to
@@ -34,6 +43,12 @@ def invite(name: str | None, limit: str | None, directory: Path, as_json: bool, 
     from node.workflows.rate_choice import as_variable, check_invited, limit_setting, limit_there
     from protocol.names import InvalidNameError, check_node
 
+    if build:
+        from node.workflows.bundle_build import build_bundle
+
+        with usage_errors(writing=directory):
+            build_bundle(directory, build)
+        return
     with usage_errors(InvalidNameError):
         node = check_node(name) if name else ""
     rate = limit_setting(limit)
@@ -54,6 +69,10 @@ def invite(name: str | None, limit: str | None, directory: Path, as_json: bool, 
         _print_advice(bundles, facts["uses"], terms["ttl"])
     if not as_json and (message := limit_there(directory, node, rate)):
         print(message, file=sys.stderr)
+    if not (bundles or as_json):
+        print(
+            f"for a line that also installs spore, first run `{BUILD} x86_64{dir_option(directory)}`", file=sys.stderr
+        )
     _warn_of_other_versions(bundles)
 
 
@@ -63,7 +82,7 @@ def _print_advice(bundles: list["Bundle"], uses: int, ttl_seconds: float) -> Non
         types = " or ".join(bundle.machine for bundle in bundles)
         advice = f"{where} with Linux on {types}; to train there, append `run --name NAME --dir DIR -- COMMAND`"
     else:
-        advice = f"{where} on which spore is installed; after `{BUILD}` in a checkout, the line installs it too"
+        advice = f"{where} on which spore is installed"
     print(advice, file=sys.stderr)
 
 
@@ -73,5 +92,5 @@ def _warn_of_other_versions(bundles: list["Bundle"]) -> None:
     version = release_name().partition("-")[0]
     for bundle in bundles:
         if bundle.version != version:
-            build = f"`{BUILD} --machine {bundle.machine}` builds a new one"
+            build = f"`{BUILD} {bundle.machine}` builds a new one"
             print(f"warning: the bundle has spore {bundle.version}, and this is {version}; {build}", file=sys.stderr)

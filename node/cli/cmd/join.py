@@ -43,11 +43,14 @@ def join(
     """Join this machine to a cluster, using a token.
 
     `spore invite` on an issuer prints this command with a new token. If TOKEN is -, it is read from standard input. A
-    persistent node that the hosts file does not list is added to it on all nodes.
+    persistent node that the hosts file does not list is added to it on all nodes. An ephemeral node, or with
+    --start any node, that has joined before applies the token and keeps its data.
     """
     from node.enrollment.join import JoinError, join_cluster
+    from node.workflows.background import PEERS_SECONDS, agent_at
     from node.workflows.certificates import former_name
     from node.workflows.join_options import read_issuer, read_whereabouts
+    from node.workflows.joining import Joining, takes_token
     from node.workflows.rate_choice import limit_here, limit_setting
 
     place = folder or directory
@@ -55,6 +58,11 @@ def join(
     name = node or (former_name(place) if anew else "") or host_name()
     whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
     whereabouts = replace(whereabouts, limit=limit_setting(limit))
+    if not (anew or laptop) and takes_token(place, node, start):
+        place = Joining(word, node, print, whereabouts=whereabouts, issuers=issuers).apply(place)
+        if start:
+            start_agent(place, PEERS_SECONDS)
+        return
     try:
         joined = join_cluster(word, place, name, clock=time.time, anew=anew, whereabouts=whereabouts, issuers=issuers)
     except JoinError as error:
@@ -66,8 +74,6 @@ def join(
     if not (laptop or start):
         print(f"next: `spore start{dir_option(place)}`")
         return
-    from node.workflows.background import PEERS_SECONDS, agent_at
-
     if not laptop:
         start_agent(place, PEERS_SECONDS)
         return

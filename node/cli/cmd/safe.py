@@ -8,6 +8,7 @@ import click
 from node.cli.cmd.flush import FLUSH_SECONDS
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons, print_unprotected
+from node.ipc.address import SECOND_NODES
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, plain, print_json
@@ -50,15 +51,12 @@ def safe(
     """
     given = {"ignore": list(ignore), "ending": list(ending), "local": local, "outside": outside}
     arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
-    try:
-        with (
-            Client(directory, deadline + GRACE_SECONDS) as client,
-            watching(directory, ProgressLine("safe"), uploading if outside else ReplicationProgress()),
-        ):
-            facts = request_verdict(client, arguments)
-    except TimeoutError:
-        message = "not safe to destroy this machine: its agent did not answer in time; see its log"
-        raise CommandError(message, code=Code.TIMEOUT) from None
+    for certificate in directory.glob(f"{SECOND_NODES}/*/identity/node.pem"):
+        facts = _verdict(certificate.parents[1], deadline, outside, arguments)
+        if not facts["safe"]:
+            break
+    else:
+        facts = _verdict(directory, deadline, outside, arguments)
     if as_json:
         print_json(facts)
     elif facts["safe"]:
@@ -68,6 +66,18 @@ def safe(
     if not facts["safe"]:
         why = _failure(facts)
         raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
+
+
+def _verdict(directory: Path, deadline: float, outside: bool, arguments: dict[str, Any]) -> dict[str, Any]:
+    try:
+        with (
+            Client(directory, deadline + GRACE_SECONDS) as client,
+            watching(directory, ProgressLine("safe"), uploading if outside else ReplicationProgress()),
+        ):
+            return request_verdict(client, arguments)
+    except TimeoutError:
+        message = "not safe to destroy this machine: its agent did not answer in time; see its log"
+        raise CommandError(message, code=Code.TIMEOUT) from None
 
 
 def _describe_safe(facts: dict[str, Any]) -> list[str]:

@@ -94,6 +94,11 @@ def new_token(
         raise click.UsageError("--read, --write and --quota need --guest")
     scope = {"guest": True, "read": list(read), "write": list(write), "quota_bytes": _size(quota)} if guest else {}
     facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope)
+    if guest:
+        from node.restore.exposure import warnings_for_token
+
+        for line in warnings_for_token(directory, facts["guest"]):
+            print(plain(line), file=sys.stderr)
     return facts
 
 

@@ -42,7 +42,11 @@ def watch(
             raise CommandError("name the directory to watch, as in `spore watch outputs`", EXIT_USAGE)
         _print_watches(ask(directory, "watches"), as_json)
         return
+    from node.restore.exposure import warnings_for_watch
+
     row = ask(directory, "watch", path=os.path.realpath(path), name=called, keep_last=keep_last or 0)
+    for line in warnings_for_watch(directory, row["name"], row["path"]):
+        click.echo(plain(line), err=True)
     taken = ask(directory, "snapshot", name=row["name"], timeout_seconds=timeout if wait else FIRST_LOOK_SECONDS)
     if as_json:
         print_json(row | taken | {"path": row["path"]})

@@ -44,7 +44,7 @@ class AgentLink:
         self._force = options.force
         if options.to is None:
             alerting.warn_of_unused_variable(say)
-            join_if_needed(self.directory, options.node, options.wait_seconds, say)
+            self.directory = join_if_needed(self.directory, options.node, options.wait_seconds, say)
         else:
             from node.objectstore.configured import location_of
             from node.run.agent.bucket import BucketLease, private_node

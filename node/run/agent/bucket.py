@@ -27,9 +27,8 @@ from node.objectstore.locations import FILE, Location, settings_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info, ObjectConflictError
 from node.pki.identity import IdentityError, init_identity
-from node.run.agent.nodes import has_identity
 from node.workflows import HOSTS_FILE
-from node.workflows.background import is_locked
+from node.workflows.background import has_identity, is_locked
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 

@@ -54,7 +54,10 @@ def test_invite_passes_the_limit_on_and_prints_only_the_command_on_stdout(tmp_pa
     assert (len(usual.stdout.split()), "will be limited to 30 MB/s, unless" in usual.stderr) == (4, True)
     chosen = spore("invite", "--dir", tmp_path, "--limit", "400 Mbit/s")
     assert shlex.split(chosen.stdout)[3:] == ["--limit", "50 MB/s", "--start"]
-    assert chosen.stderr == "its uploads will be limited to 50 MB/s\n"
+    assert chosen.stderr.splitlines() == [
+        "its uploads will be limited to 50 MB/s",
+        f"for a line that also installs spore, first run `spore invite --build x86_64 --dir {tmp_path}`",
+    ]
     rented = spore("invite", "--dir", tmp_path, "--ephemeral", "--limit", "80")
     assert rented.stdout.startswith("SPORE_SYNC_BANDWIDTH_MBPS=80 spore join ")
     listed = spore("invite", "--dir", tmp_path, "--node", "a", "--limit", "5")

@@ -1,0 +1,177 @@
+"""A pasted token applies to a machine that has joined before, and users hear which secrets guests could read."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet, free_ports
+from node.pki.certificates import DAY_SECONDS, CertificateFacts, issue
+from node.pki.identity import CA_KEY, Identity
+from node.workflows.background import agent_process
+from tests.support.agents import running, spore
+from tests.support.rented import Machine
+
+pytestmark = pytest.mark.processes
+HOME = {"home": {"provider": "one"}}
+
+
+@pytest.fixture
+def home() -> Iterator[LocalFleet]:
+    with running(HOME) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+def gpu(tmp_path: Path) -> Iterator[Machine]:
+    with Machine(tmp_path / "gpu") as machine:
+        yield machine
+
+
+def token(home: LocalFleet, write: str = "", read: str = "none") -> str:
+    """Return a token with one use. Without `write`, it is a member's."""
+    scope = {"guest": True, "write": [write], "read": [read]} if write else {}
+    return str(home.ask("home", "token", ttl_seconds=3600, uses=1, ephemeral=True, **scope)["token"])
+
+
+def paste(gpu: Machine, word: str, name: str, *options: str, first: str = ":") -> Machine:
+    gpu.env["SPORE_TOKEN"] = word
+    gpu.outputs = gpu.outputs.with_name(name)
+    return gpu.start(name, ["sh", "-c", f"{first}; echo {name} >{gpu.outputs}/result"], *options)
+
+
+def await_result(home: LocalFleet, name: str) -> None:
+    target = home.folder / f"restored-{name}"
+
+    def arrived() -> bool:
+        home.spore("home", "restore", name, str(target), check=False)
+        return (target / "result").exists()
+
+    home.until(arrived, f"home has the result of {name}")
+
+
+def facts(gpu: Machine) -> CertificateFacts:
+    return Identity.load(gpu.data, now=0).facts
+
+
+def expire(home: LocalFleet, gpu: Machine) -> None:
+    gpu.spore("stop", "--now")
+    issuer, own = Identity.load(home.nodes["home"].folder, now=0), Identity.load(gpu.data, now=0)
+    signing = ((issuer.folder / CA_KEY).read_bytes(), issuer.authority_pem, own.renewal_csr(), own.node)
+    old = issue(*signing, ephemeral=True, now=time.time() - 8 * DAY_SECONDS, scope=own.facts.scope)
+    own.certificate_path.write_bytes(old)
+
+
+def test_another_scope_applies_beside_a_live_run(home: LocalFleet, gpu: Machine, tmp_path: Path) -> None:
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "data").write_text(name * 100_000)
+        home.spore("home", "watch", str(tmp_path / name))
+    first, second, revoked = token(home, "a-*", "one"), token(home, "b-*", "two"), token(home, "c-*")
+    home.spore("home", "token", "revoke", revoked)
+    gpu.join(first, "gpu")
+    waiting = f"echo began; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
+    paste(gpu, first, "a-1", "--input", f"one={gpu.disk}/one", first=waiting).heard("began")
+    live, agent = gpu.process, agent_process(gpu.data)
+
+    assert paste(gpu, second, "b-1", "--input", f"two={gpu.disk}/two").wait() == 0, gpu.said()
+    certificate = facts(gpu)
+    assert [gpu.spore("join", word) for word in (first, second, revoked, "spore1-cut")] == [0, 0, 1, 1], gpu.said()
+    assert (facts(gpu), agent_process(gpu.data)) == (certificate, agent)
+    (tmp_path / "end").touch()
+    assert live.wait() == 0, gpu.said()
+    await_result(home, "a-1")
+    await_result(home, "b-1")
+
+
+@pytest.mark.parametrize(
+    "change", ["revoked", *(pytest.param(each, marks=pytest.mark.soak) for each in ("expired", "removed", "moved"))]
+)
+def test_unsent_saves_arrive_with_a_new_token(home: LocalFleet, gpu: Machine, tmp_path: Path, change: str) -> None:
+    first = token(home, "a-*", "old")
+    gpu.join(first, "gpu")
+    key = (gpu.data / "identity/node.key").read_bytes()
+    waiting = f"echo began; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
+    paste(gpu, first, "a-1", "--safe-wait", "1", first=waiting).heard("began")
+    if change in ("revoked", "removed"):
+        home.spore("home", "revoke", "gpu")
+    else:
+        home.kill("home")
+    (tmp_path / "end").touch()
+    assert gpu.wait() == 74, gpu.said()
+    if change == "expired":
+        expire(home, gpu)
+    if change == "moved":
+        node = home.nodes["home"]
+        hosts = node.folder / "distributed_hosts.yaml"
+        hosts.write_text(hosts.read_text().replace(f":{node.port}", f":{free_ports(1)[0]}"))
+    if change in ("expired", "moved"):
+        home.start("home")
+    if change == "removed":
+        home.spore("home", "remove", "gpu")
+
+    assert paste(gpu, token(home, "a-*"), "a-2").wait() == 0, gpu.said()
+    await_result(home, "a-1")
+    assert ("*/old" in facts(gpu).scope.read) == (change == "moved")
+    assert ((gpu.data / "identity/node.key").read_bytes() == key) == (change in ("expired", "moved"))
+
+
+@pytest.mark.soak
+def test_a_guest_is_promoted_and_a_member_is_never_demoted(home: LocalFleet, gpu: Machine) -> None:
+    assert paste(gpu, token(home, "a-*"), "a-1").wait() == 0, gpu.said()
+    assert paste(gpu, token(home), "b-1").wait() == 0, gpu.said()
+    gpu.spore("stop")
+    assert paste(gpu, token(home, "a-*"), "b-2").wait() == 0, gpu.said()
+    expire(home, gpu)
+    assert paste(gpu, token(home), "b-3").wait() == 0, gpu.said()
+    expire(home, gpu)
+    assert paste(gpu, token(home, "a-*"), "a-2").wait() == 0, gpu.said()
+    assert facts(gpu).scope is None
+
+
+def test_another_cluster_gets_a_second_node(home: LocalFleet, gpu: Machine) -> None:
+    gpu.join(token(home, "a-*"), "gpu")
+    certificate = facts(gpu)
+    with running(HOME) as other:
+        assert paste(gpu, token(other, "b-*"), "b-1").wait() == 0, gpu.said()
+        await_result(other, "b-1")
+        assert facts(gpu) == certificate
+        assert gpu.spore("safe") == 0, gpu.said()
+    (second,) = gpu.data.glob("clusters/*")
+    (second / "files/unsent").write_text("only here")
+    assert gpu.spore("safe", "--deadline", "1") == 1, gpu.said()
+
+
+def test_secrets_are_named_in_both_orders_until_the_advice_is_followed(home: LocalFleet, tmp_path: Path) -> None:
+    project = tmp_path / "my project"
+    (project / "conf").mkdir(parents=True)
+    for name in ("prod.env", "conf/a [1].key", "public.key", "tracked.key", "tokenizer.json", ".env"):
+        (project / name).write_text("made up")
+    (project / ".gitignore").write_text("*.key\n!public.key\n*.json\n")
+    subprocess.run(
+        "git init -q; git add -f tracked.key; echo '*.env' >.git/info/exclude", shell=True, cwd=project, check=True
+    )
+    watch, invite = ("watch", str(project), "--name", "code"), ("token", "--guest", "--read", "code")
+    named = "secrets: prod.env, conf/a [1].key\n"
+    assert home.spore("home", "token", "--guest", "--read", "other").stderr == ""
+    assert home.spore("home", *watch).stderr == ""
+    home.until(lambda: home.ask("home", "watches")[0]["snapshot"], "there is a snapshot")
+    assert named in home.spore("home", *invite).stderr
+    said = home.spore("home", *watch).stderr
+    assert named in said
+
+    exclude, *commands = said.splitlines()[2:]
+    subprocess.run(exclude, shell=True, check=True)
+    for command in commands:
+        done = spore(*shlex.split(command)[1:])
+        assert (done.returncode, done.stderr) == (0, "")
+    home.until(lambda: home.ask("home", "watches")[0]["snapshot"], "there is a new snapshot")
+    assert home.spore("home", *invite).stderr == ""
+    home.spore("home", "restore", "code", str(tmp_path / "copy"))
+    assert {path.name for path in (tmp_path / "copy").rglob("*.key")} == {"public.key", "tracked.key"}
+    assert not (tmp_path / "copy/prod.env").exists()
