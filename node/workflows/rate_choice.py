@@ -55,12 +55,12 @@ def check_invited(place: Path, node: str, asked: str) -> None:
 def limit_there(place: Path, node: str, asked: str) -> str:
     """Say how fast an invited machine will upload, or return "" if the hosts file cannot be read here."""
     if asked:
-        return f"its uploads will be {_limited(read_limit(asked))}"
+        return f"its uploads will be {_limited(read_limit(asked), 'unlimited')}"
     fleet = _fleet_at(place)
     if fleet is None:
         return ""
     host = fleet.host(node or "invited")
-    said = f"its uploads will be {_limited(fleet.egress_bytes_per_second(host.name))}"
+    said = f"its uploads will be {_limited(fleet.egress_bytes_per_second(host.name), 'unlimited')}"
     said += "" if host.bandwidth_limit or host.provider else ", unless its provider has a default"
     return said if host.listed else f"{said}; `spore invite --limit RATE` sets another limit"
 
@@ -80,5 +80,5 @@ def _setting(bytes_per_second: int | None) -> str:
     )
 
 
-def _limited(bytes_per_second: int | None) -> str:
-    return "not limited" if bytes_per_second is None else f"limited to {_setting(bytes_per_second)}"
+def _limited(bytes_per_second: int | None, otherwise: str = "not limited") -> str:
+    return otherwise if bytes_per_second is None else f"limited to {_setting(bytes_per_second)}"
