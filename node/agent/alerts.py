@@ -201,7 +201,8 @@ class Alerts:
 
     async def _deliver(self, notice: Notice) -> Failure | None:
         context = self._context
-        return await deliver(self._settings, payload_of(notice, context.fleet.cluster, context.node, time.time()))
+        payload = payload_of(self._settings, notice, context.fleet.cluster, context.node, time.time())
+        return await deliver(self._settings, payload)
 
     async def _publish(self) -> None:
         with suppress(ApiError):  # a node whose disk is full still sends

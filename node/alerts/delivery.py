@@ -13,6 +13,7 @@ from subprocess import DEVNULL, PIPE
 import aiohttp
 from yarl import URL
 
+from node.alerts.payload import Payload
 from node.alerts.settings import Settings
 from node.host.trust_store import fallback_authorities
 from protocol.alerts.outbox import DELIVERY_MS_MAX
@@ -21,7 +22,7 @@ from protocol.alerts.sender import Failure
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
 
-async def deliver(settings: Settings, payload: bytes) -> Failure | None:
+async def deliver(settings: Settings, payload: Payload) -> Failure | None:
     """Return why the receiver has not taken the payload, or None if it has."""
     seconds = DELIVERY_MS_MAX / 1000
     try:
@@ -31,15 +32,15 @@ async def deliver(settings: Settings, payload: bytes) -> Failure | None:
         return Failure(f"{settings.receiver} did not finish within {seconds:g} s")
 
 
-async def _post(url: str, payload: bytes) -> Failure | None:
+async def _post(url: str, payload: Payload) -> Failure | None:
     """A redirect is not followed, because it would drop the body or pass it to another host."""
-    headers = {"Content-Type": "application/json", "User-Agent": "spore"}
+    headers = {"Content-Type": payload.content_type, "User-Agent": "spore"}
     try:
         target = URL(url, encoded=True)  # a signed URL must not be quoted again
         tls = await asyncio.to_thread(_tls_context) if target.scheme == "https" else True
         async with (
             aiohttp.ClientSession(trust_env=target.host not in LOOPBACK) as session,  # it honours HTTPS_PROXY
-            session.post(target, data=payload, headers=headers, allow_redirects=False, ssl=tls) as response,
+            session.post(target, data=payload.body, headers=headers, allow_redirects=False, ssl=tls) as response,
         ):
             status, retry_after = response.status, response.headers.get("Retry-After", "")
     except (aiohttp.ClientError, OSError, ValueError) as error:  # their texts have the URL
@@ -67,7 +68,7 @@ def _cause_of(error: Exception) -> str:
     return type(error).__name__
 
 
-async def _run(command: str, payload: bytes) -> Failure | None:
+async def _run(command: str, payload: Payload) -> Failure | None:
     """The payload is only on the standard input, and no shell is involved."""
     try:
         process = await asyncio.create_subprocess_exec(
@@ -81,7 +82,7 @@ async def _run(command: str, payload: bytes) -> Failure | None:
     except OSError as error:
         return Failure(f"the command cannot be started: {error.strerror}")
     try:
-        await process.communicate(payload + b"\n")
+        await process.communicate(payload.body + b"\n")
     finally:
         if process.returncode is None:
             with suppress(OSError):

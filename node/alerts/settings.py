@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from node.alerts.templates import FIELDS, PRESETS, is_template
 from node.config import ConfigError, tree_of
 from node.config.errors import BadValueError
 from node.config.values import read_seconds
@@ -45,6 +46,7 @@ class AlertSettingsError(SporeError):
 class Settings:
     to: str = field(default="", repr=False)  # a URL, a command line, or nothing
     thresholds: Thresholds = field(default_factory=Thresholds)
+    body: str = field(default="", repr=False)  # a preset, a template, or nothing to choose by the URL
 
     @property
     def is_command(self) -> bool:
@@ -57,7 +59,7 @@ class Settings:
 
     def as_tree(self) -> dict[str, str]:
         durations = {key: f"{getattr(self.thresholds, name)}ms" for key, name in THRESHOLDS.items()}
-        return {"to": self.to, **durations}
+        return {"to": self.to, "body": self.body, **durations}
 
 
 def load_settings(directory: Path, env: Mapping[str, str] | None = None) -> Settings:
@@ -65,7 +67,8 @@ def load_settings(directory: Path, env: Mapping[str, str] | None = None) -> Sett
     path = directory / FILE_NAME
     settings = parse_settings(_read(path), str(path))
     if to := (env or {}).get(TO_VARIABLE, "").strip():
-        return Settings(_checked_receiver(to, f"${TO_VARIABLE}"), settings.thresholds)
+        body = settings.body if settings.to in ("", to) else ""  # it may contain the other receiver's key
+        return Settings(_checked_receiver(to, f"${TO_VARIABLE}"), settings.thresholds, body)
     return settings
 
 
@@ -96,11 +99,19 @@ def parse_settings(text: str, source: str) -> Settings:
     except ConfigError as error:
         line = error.problems[0].line or 1
         raise AlertSettingsError(f"line {line} of {source} is not a setting; write it like `to: URL`") from None
-    if tree.keys() - {"to", *THRESHOLDS}:
-        raise AlertSettingsError(f"{source} has an unknown setting; use to, {', '.join(THRESHOLDS)}")
-    durations = {THRESHOLDS[key]: _milliseconds(value, key, source) for key, value in tree.items() if key != "to"}
-    to = tree.get("to")
-    return Settings(_checked_receiver(to, f"`to` in {source}") if to else "", Thresholds(**durations))
+    to = tree.pop("to", "")
+    body = _checked_body(tree.pop("body", "") or "", source)
+    if tree.keys() - THRESHOLDS.keys():
+        raise AlertSettingsError(f"{source} has an unknown setting; use to, body, {', '.join(THRESHOLDS)}")
+    durations = {THRESHOLDS[key]: _milliseconds(value, key, source) for key, value in tree.items()}
+    return Settings(_checked_receiver(to, f"`to` in {source}") if to else "", Thresholds(**durations), body)
+
+
+def _checked_body(value: object, source: str) -> str:
+    if isinstance(value, str) and ((body := value.strip()) in ("", *PRESETS) or is_template(body)):
+        return body
+    remedy = f"write {', '.join(PRESETS)}, or quoted text or JSON with some of ${', $'.join(FIELDS)}"
+    raise AlertSettingsError(f"`body` in {source} is neither a preset nor a template; {remedy}")
 
 
 def _milliseconds(value: object, key: str, source: str) -> int:

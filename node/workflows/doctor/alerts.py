@@ -84,5 +84,5 @@ def _send_from_here(directory: Path) -> str:
     if not settings.to:
         return f"there is no receiver; write `to: URL` into {FILE_NAME}"
     now = time.time()
-    failure = asyncio.run(deliver(settings, payload_of(notice_of_test(now), "", socket.gethostname(), now)))
+    failure = asyncio.run(deliver(settings, payload_of(settings, notice_of_test(now), "", socket.gethostname(), now)))
     return failure.why if failure else ""

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from node.alerts import delivery
-from node.alerts.payload import payload_of
+from node.alerts.payload import Payload, payload_of
 from node.alerts.settings import TO_VARIABLE, Settings
 from node.host import trust_store
 from node.run.checkpoint.environment import inherited
@@ -29,7 +29,7 @@ HOSTILE = (
 
 
 def deliver(to: str, payload: bytes = b"{}") -> Failure | None:
-    return asyncio.run(delivery.deliver(Settings(to), payload))
+    return asyncio.run(delivery.deliver(Settings(to), Payload(payload)))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -37,7 +37,7 @@ def test_any_text_is_harmless_in_a_payload(seed: int) -> None:
     random = Random(seed)
     subject, message = ("".join(random.choices(HOSTILE, k=random.choice((5, 50, 500)))) for _ in range(2))
     notice = Notice(new_alert(Event.RUN_NOT_DURABLE, subject, message, subject))
-    document = json.loads(payload_of(notice, "fleet", "a", 0.0).decode("ascii"))
+    document = json.loads(payload_of(Settings(), notice, "fleet", "a", 0.0).body.decode("ascii"))
     assert document["mrkdwn"] is False
     assert (document["message"] + document["subject"] + document["text"].replace("\u200b", "")).isprintable()
     assert len(document["message"].encode()) <= MESSAGE_BYTES_MAX
@@ -46,7 +46,9 @@ def test_any_text_is_harmless_in_a_payload(seed: int) -> None:
 
 def test_an_ordinary_message_is_unchanged_and_a_recovery_has_the_id_of_its_alert() -> None:
     alert = new_alert(Event.RUN_FAILED, "llama3.1", "llama3.1 has failed")
-    first, second = (json.loads(payload_of(Notice(alert, is_over), "fleet", "a", 0.0)) for is_over in (False, True))
+    first, second = (
+        json.loads(payload_of(Settings(), Notice(alert, is_over), "fleet", "a", 0.0).body) for is_over in (False, True)
+    )
     assert (first["text"], first["status"]) == ("spore (fleet): llama3.1 has failed", "firing")
     assert (second["text"], second["status"]) == ("spore (fleet): resolved: llama3.1 has failed", "resolved")
     assert first["id"] == second["id"]
