@@ -415,7 +415,12 @@ class _Process:
             self._log_result(result, verdict)
 
     def _log_result(self, result: Exit, verdict: Verdict) -> None:
-        for reason in self.last.reasons(verdict, but=result.unsafe):
+        reasons = self.last.reasons(verdict, but=result.unsafe)
+        if not reasons and (note := self.last.only_copy()):
+            self.report(Report("info", "only_copy", note))
+            if not verdict.safe:
+                return
+        for reason in reasons:
             self.report(Report("error", "unsafe", reason))
         if result.farewell is not None:
             self.report(Report("info", "farewell", describe_farewell(result.farewell)))

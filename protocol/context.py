@@ -15,9 +15,9 @@ from itertools import takewhile
 from protocol.catalog import VERSIONS_MAX
 from protocol.catalog_cache import CatalogCache
 from protocol.clock import HybridClock, age_ms
-from protocol.copies import Liveness, counted_copies
+from protocol.copies import Liveness, counted_copies, possible_copies, required_copies
 from protocol.effects import Commit, Effect, Entry, Log, Report, Send
-from protocol.errors import NO_REASON, Reason
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import BUILT_IN_KINDS, Fleet, Host, Kind, Routing
 from protocol.log_events import LogEvent
 from protocol.messages import Message
@@ -63,7 +63,7 @@ class Context:
     adopted: dict[RecordKey, None] = field(default_factory=dict)  # at most what the WAL holds
     writers: Writers = field(default_factory=Writers)
     _copies: dict[tuple[str, NodeId], int] = field(default_factory=dict)
-    _holders: frozenset[NodeId] = frozenset()  # the roots that could hold copies, in a fleet with at most two
+    _holders: frozenset[NodeId] = frozenset()  # one member of each root that can store copies, of at most three
     _started: deque[PendingCommit] = field(default_factory=deque)
     _records: dict[str, dict[RecordKey, Record]] = field(default_factory=dict)
     _holdings: dict[HoldingKey, Holding] = field(default_factory=dict)
@@ -115,20 +115,30 @@ class Context:
 
     def policy_copies(self, kind: Kind | None, origin: NodeId) -> int:
         """Return the receipts that the policy requires for a node's artifacts of a kind."""
-        if self.is_pair(origin) and not self.fleet.states_min_copies(kind, origin):
-            return 1
-        return self.fleet.min_copies(kind, origin) if kind else self.routing.min_copies
+        return required_copies(self.fleet, self._holders, origin, kind)
 
-    def know_holders(self, roots: frozenset[NodeId]) -> bool:
-        """Set the stores that could hold copies. Returns whether they changed, which may change `min_copies`."""
-        changed, self._holders = roots != self._holders, roots
+    def know_holders(self, holders: frozenset[NodeId]) -> bool:
+        """Set the members that can store copies. Returns whether `min_copies` may have changed."""
+        changed = holders != self._holders and min(len(holders), len(self._holders)) <= 2
+        self._holders = holders
         if changed:
             self._copies.clear()
         return changed
 
-    def is_pair(self, origin: NodeId) -> bool:
-        """Whether exactly one store other than the origin's could hold the origin's artifacts."""
-        return len(self._holders - {self.fleet.host(origin).nfs_group or origin}) == 1
+    @property
+    def only_copy(self) -> Reason:
+        """A note for the user if the cluster is set up with this persistent node's disk as its only storage.
+
+        Missing copies are then no fault. That makes nothing durable, so no deletion and no "safe" may depend on it.
+        """
+        if self.node not in self._holders or possible_copies(self.fleet, self._holders, self.node):
+            return NO_REASON
+        backups = self.routing.allowed_external_storage
+        wants_more = self.policy_copies(None, origin="") > 1  # even a guest's data could not become durable
+        if self.host.ephemeral or wants_more or any(storage.url for storage in backups):
+            return NO_REASON
+        note = f"{self.node} has the only copy of all runs and files{', apart from backups' if backups else ''}"
+        return Reason(Code.NOT_ENOUGH_NODES, f"{note}; for a second one, add a machine with `spore invite`")
 
     @property
     def excluded(self) -> bool:

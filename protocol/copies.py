@@ -1,4 +1,4 @@
-"""Decides which announced copies still count, when several nodes share one store.
+"""Decides how many copies a cluster can have, and which announced copies count when several nodes share one store.
 
 Each question about this node's own copy of a digest has one answer:
 
@@ -15,10 +15,24 @@ shared root, the store holds a peer's private file that this node cannot read.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from protocol.fleet import Fleet, Kind
 from protocol.values import Holding, NodeId, StoreId
+
+
+def possible_copies(fleet: Fleet, members: Iterable[NodeId], origin: NodeId, kind: str = "") -> int:
+    """Return how many remote copies these members can store for an origin, if all are up and have space."""
+    roots = {fleet.host(node).nfs_group or node for node in members if fleet.receives(node, kind)}
+    return len(roots - {fleet.host(origin).nfs_group or origin})
+
+
+def required_copies(fleet: Fleet, members: Iterable[NodeId], origin: NodeId, kind: Kind | None) -> int:
+    """Return how many remote copies make an artifact durable. It is never 0, even if the cluster can have none."""
+    if possible_copies(fleet, members, origin) == 1 and not fleet.states_min_copies(kind, origin):
+        return 1
+    return fleet.min_copies(kind, origin) if kind else fleet.routing_for(origin).min_copies
 
 
 class Liveness(Protocol):

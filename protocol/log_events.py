@@ -23,6 +23,7 @@ LogEvent = Literal[
     "notices_seen",  # The provider's notices can be read again.
     "leaving",  # The final flush has started.
     "left",  # The agent is exiting, and all its data is replicated.
+    "only_copy",  # The cluster's only holder is exiting, and its disk has all its data.
     "farewell",  # A summary of this node's or a peer's final flush.
     "unsafe",  # Data was not replicated when a node stopped.
     "ephemeral_only",  # The stopping node's data is only on ephemeral nodes.

@@ -19,14 +19,14 @@ groups:
           action: "spore status names the task; restart the agent and file a bug with its log"
 
       - alert: SporeAtRiskForLong
-        expr: spore_at_risk_oldest_seconds > 900
+        expr: spore_at_risk_oldest_seconds > 900 unless spore_only_copy == 1
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.node }} has had an artifact at risk for {{ $value | humanizeDuration }}"
           action: "run spore risk on the node to see the reason for each artifact"
 
       - alert: SporeAtRiskGrowing
-        expr: spore_at_risk_bytes > 1e9 and delta(spore_at_risk_bytes[30m]) > 0
+        expr: spore_at_risk_bytes > 1e9 and delta(spore_at_risk_bytes[30m]) > 0 unless spore_only_copy == 1
         for: 30m
         labels: {severity: warn}
         annotations:

@@ -67,7 +67,8 @@ from protocol import events as e
 from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
-from protocol.fleet import Fleet, Host, split_address
+from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
+from protocol.replication.exposure import Exposure
 from protocol.streams.durability import Demand, is_durable
 from protocol.values import Digest, Place, Record
 from protocol.verdict import MemberVerdict
@@ -525,5 +526,16 @@ class Agent(AgentContext):
             self.machine = replace(self.machine, ephemeral=why)
             self.change_fleet(self._told)
 
-    def render_metrics(self) -> bytes:
-        return self.metrics.render(self, self.run_monitor.recent())
+    async def exposure(self) -> Exposure:
+        """Measure what would be lost with this node. For the cluster's only holder, that includes its guests' data."""
+        own = self.core.outbound.survival(lambda record: bool(self.external.buckets.having(record)))
+        if not self.core.ctx.only_copy:
+            return own
+        totals = await self.manifest.queries.totals()
+        counts = {each.kind: each.artifacts for each in totals.kinds if each.kind != RESERVED_KIND}
+        _, held_bytes = await self.manifest.queries.held()
+        lost_bytes = max(held_bytes, own.lost_bytes)  # small artifacts may be only in the WAL
+        return replace(own, lost_artifacts=sum(counts.values()), lost_bytes=lost_bytes, lost_kinds=tuple(counts))
+
+    async def render_metrics(self) -> bytes:
+        return self.metrics.render(self, self.run_monitor.recent(), await self.exposure())

@@ -9,6 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 from protocol.composites import count_artifacts
+from protocol.replication.exposure import Exposure
 from protocol.run_states import FAILED, INTERRUPTED, RUNNING, UNSAFE
 from protocol.runs.health import Protection, RunHealth
 
@@ -26,6 +27,8 @@ GAUGES = {
     "spore_lost_bytes": "bytes of those artifacts",
     # Investigate if it is below `spore_lost_bytes`.
     "spore_savable_bytes": "bytes of those artifacts that could be uploaded during a preemption notice",
+    # Investigate if it is 1 although you have added a second node.
+    "spore_only_copy": "1 if the cluster has no other holder and no bucket, so that this node's own data stays at risk",
     # Investigate if it grows for longer than one checkpoint's upload takes. The bandwidth is too low.
     "spore_at_risk_bytes": "bytes of the artifacts that are not durable elsewhere yet",
     # Investigate if it exceeds a few minutes. Run `spore risk`.
@@ -102,10 +105,10 @@ RUN_GAUGES = {  # labelled with `run`
 class Metrics:
     """Reads the gauges at each scrape. The first scrape imports the libraries, since most agents are never scraped."""
 
-    def render(self, context: AgentContext, runs: list[RunHealth]) -> bytes:
+    def render(self, context: AgentContext, runs: list[RunHealth], exposure: Exposure) -> bytes:
         from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-        registry, values = CollectorRegistry(), self._read(context)
+        registry, values = CollectorRegistry(), self._read(context, exposure)
         for name, text in GAUGES.items():
             Gauge(name, text, registry=registry).set(values[name])
         lags = Gauge(*LAG, labelnames=["name"], registry=registry)
@@ -118,7 +121,7 @@ class Metrics:
                     of_runs[name].labels(run.name).set(value)
         return generate_latest(registry)
 
-    def _read(self, context: AgentContext) -> dict[str, float]:
+    def _read(self, context: AgentContext, exposure: Exposure) -> dict[str, float]:
         import psutil
 
         process = psutil.Process()
@@ -126,7 +129,10 @@ class Metrics:
         usage = context.wal.usage()
         return {
             "spore_at_risk_artifacts": count_artifacts(pending.record for pending in backlog),
-            **_survival(context),
+            "spore_lost_artifacts": exposure.lost_artifacts,
+            "spore_lost_bytes": exposure.lost_bytes,
+            "spore_savable_bytes": exposure.savable_bytes,
+            "spore_only_copy": bool(context.core.ctx.only_copy),
             "spore_at_risk_bytes": sum(pending.record.size for pending in backlog),
             "spore_at_risk_oldest_seconds": max((context.now_ms() - pending.since_ms for pending in backlog), default=0)
             / 1000,
@@ -174,13 +180,4 @@ def _unprotected(context: AgentContext) -> dict[str, float]:
     return {
         "spore_unprotected_files": found.files if found else 0,
         "spore_unprotected_bytes": found.size_bytes if found else 0,
-    }
-
-
-def _survival(context: AgentContext) -> dict[str, float]:
-    meter = context.core.outbound.survival()
-    return {
-        "spore_lost_artifacts": meter.lost_artifacts,
-        "spore_lost_bytes": meter.lost_bytes,
-        "spore_savable_bytes": meter.savable_bytes,
     }

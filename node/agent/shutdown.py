@@ -64,6 +64,10 @@ class FinalFlush:
         shortfalls = (*unconfirmed, *(Shortfall(record, NOT_DURABLE) for record in unreplicated.values()))
         return self._inspection.verdict(copies=replace(copies, shortfalls=shortfalls), backed_up=backed_up)
 
+    def only_copy(self) -> str:
+        """Return the note of the cluster's only holder, unless its disk will be destroyed."""
+        return "" if self._machine_goes else self._agent.core.ctx.only_copy
+
     def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
         """List why exiting is unsafe, for the log. Skips the versions in `but`, which are logged separately."""
         explained, root = {artifact_name(record.name) for record in but}, self._agent.store.root

@@ -466,6 +466,8 @@ class Status(TypedDict):
     uptime_seconds: float
     kinds: dict[str, Totals]
     at_risk: Totals  # not durable yet
+    needed_copies: int  # on other nodes, for this node's data to be durable
+    only_copy: str  # a note if the cluster has no other holder and no bucket; otherwise empty
     disk: Disk
     repair: RepairStatus
     external: list[BackupStatus]  # one for each backup target

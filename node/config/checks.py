@@ -20,6 +20,7 @@ from node.config.schema import (
 from node.config.sections import Section
 from node.config.storages import check_storages, read_storages, with_outputs
 from node.config.values import read_kind_name, read_node
+from protocol.copies import possible_copies
 from protocol.fleet import (
     DEFAULT_KINDS,
     RESERVED_KIND,
@@ -384,11 +385,11 @@ def _check_roles(fleet: Fleet, findings: Findings) -> None:
 
 
 def _check_stores(fleet: Fleet, findings: Findings) -> None:
-    """Warn if `min_copies` exceeds the available stores. A one-node cluster is just starting, so it is exempt."""
-    stores = {host.nfs_group or host.name for host in fleet.hosts.values() if not host.excluded}
-    if len(stores) == 2 and not fleet.min_copies_stated:
+    """Warn if `min_copies` exceeds the available stores. A one-node cluster is complete, so it is exempt."""
+    stores = possible_copies(fleet, fleet.hosts, origin="")
+    if stores == 2 and not fleet.min_copies_stated:
         return  # one remote copy is the default for two stores
-    if len(fleet.hosts) > 1 and len(stores) - 1 < fleet.routing.min_copies:
-        message = f"{fleet.routing.min_copies} copies besides the origin's need more than {len(stores)} stores"
+    if len(fleet.hosts) > 1 and stores - 1 < fleet.routing.min_copies:
+        message = f"{fleet.routing.min_copies} copies besides the origin's need more than {stores} stores"
         hint = "Artifacts stay at risk until more hosts join; or lower min_copies."
         findings.warning(("sync_routing", "min_copies"), message, hint)

@@ -38,7 +38,7 @@ MEMBERSHIP_EVENTS = frozenset(
 )  # events that invalidate a safety check
 STATUS = (
     "node", "cluster", "role", "ephemeral", "excluded", "release", "notices", "artifacts", "bytes", "kinds", "members",
-    "external", "healthy", "not_running", "draining", "drain_why", "shut_out", "repair",
+    "external", "healthy", "not_running", "draining", "drain_why", "shut_out", "repair", "only_copy",
 )  # fmt: skip
 
 _LOGGER = logging.getLogger("spore")
@@ -226,7 +226,7 @@ class Feed:
 
     async def _risk(self) -> None:
         status = self._evidence.status
-        some = status["at_risk"]["artifacts"] or status["databases"]
+        some = (status["at_risk"]["artifacts"] or status["databases"]) and not status["only_copy"]
         self._evidence.risk = await self._api.risk(False, limit=RISKS_MAX) if some else []
         pushes = []
         for row in sorted(self._evidence.risk, key=lambda row: -row["size"])[:PUSHES_MAX]:

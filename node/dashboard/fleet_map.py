@@ -28,7 +28,7 @@ def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
         "accepting": disk["accepting"],
         "capacity_bytes": disk["capacity_bytes"],
         "used_bytes": round(disk["capacity_bytes"] * disk["used_percent"] / 100),
-        "at_risk_bytes": status["at_risk"]["bytes"],
+        "at_risk_bytes": 0 if status.get("only_copy") else status["at_risk"]["bytes"],
     }
     for row in (own, *peers):
         if row["role"].startswith(GUEST_ROLE):  # the rest is its token's id

@@ -56,6 +56,9 @@ class Evidence:
 
     def _unreplicated(self) -> tuple[int, int]:
         """Return the count and bytes of unreplicated artifacts. As in `AgentApi.safe`, a bucket backup is enough."""
+        if self.status.get("only_copy"):
+            survival = self.status["survival"]
+            return survival["lost_artifacts"] + len(self.status["databases"]), survival["lost_bytes"]
         at_risk, outside = self.status["at_risk"], [row["size"] for row in self.risk if row.get("outside")]
         count = max(0, at_risk["artifacts"] - len(outside)) + len(self.status["databases"])
         return count, max(0, at_risk["bytes"] - sum(outside))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
@@ -15,7 +15,7 @@ TEXT = "text/plain; version=0.0.4; charset=utf-8"  # Prometheus' exposition form
 class MetricsPort:
     """Serves `GET /metrics`. A bind failure is only logged. `stop` is safe without `start`."""
 
-    def __init__(self, render: Callable[[], bytes], report: Callable[[Report], None]) -> None:
+    def __init__(self, render: Callable[[], Awaitable[bytes]], report: Callable[[Report], None]) -> None:
         self._render = render
         self._report = report
         self._runner: web.AppRunner | None = None
@@ -37,4 +37,4 @@ class MetricsPort:
             self._runner = None
 
     async def _answer(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._render(), headers={"Content-Type": TEXT})
+        return web.Response(body=await self._render(), headers={"Content-Type": TEXT})

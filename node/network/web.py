@@ -99,7 +99,7 @@ class Web(AppServer):
         store: BlobStore,
         *,
         session: SessionHandler,
-        metrics: Callable[[], bytes],
+        metrics: Callable[[], Awaitable[bytes]],
         renew: Renew,
         report: Callable[[Report], None],
         refusals: RefusalLog,
@@ -177,7 +177,7 @@ class Web(AppServer):
         return web.json_response({"status": "ok", "cluster": identity.cluster, "node": identity.node})
 
     async def _answer_metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._metrics(), headers={"Content-Type": TEXT})
+        return web.Response(body=await self._metrics(), headers={"Content-Type": TEXT})
 
     async def _answer_renewal(self, request: web.Request) -> web.Response:
         if not self._contexts.identity.issuer:

@@ -42,6 +42,7 @@ class Stopped:
     was_running: bool
     safe: bool = False
     reasons: tuple[str, ...] = ()
+    only_copy: str = ""  # the note of a cluster's only holder, which has no node to replicate to
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,12 +207,15 @@ def _stop(client: Client, target: _Target, now: bool, *, supervisor: bool) -> St
 
 def _outcome(events: Iterator[dict[str, Any]]) -> Stopped:
     safe, reasons = False, list[str]()
+    only_copy = ""
     for event in events:
+        if event["event"] == "only_copy":
+            only_copy = event["message"]
         safe |= event["event"] == "left"
         if event["event"] == "unsafe" and len(reasons) < REASONS_MAX:
             reasons.append(event["message"])
-    if safe and not reasons:
-        return Stopped(True, safe=True)
+    if (safe or only_copy) and not reasons:
+        return Stopped(True, safe, only_copy=only_copy)
     return Stopped(True, reasons=tuple(reasons) or ("the agent exited before it reported its final flush",))
 
 

@@ -10,6 +10,7 @@ from node.config import ConfigError, load_fleet
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.errors import usage_errors
 from protocol.chunks import digest_of
+from protocol.copies import required_copies
 from protocol.errors import Code
 from protocol.fleet import Fleet, Kind
 from protocol.names import InvalidNameError, check_name
@@ -30,7 +31,7 @@ def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, A
     writer = _origin(fleet, kind, name, origin)
     members = hypothetical(fleet)
     store = next((member.store for member in members if member.node == writer), b"")
-    copies = fleet.min_copies(kind, writer)
+    copies = required_copies(fleet, fleet.hosts, writer, kind)
     made = plan(digest_of(name.encode())[0], kind, copies, candidates_of(fleet, members, kind.name), writer, store)
     return dict(plan_facts(name, kind, made))
 

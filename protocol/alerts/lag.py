@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from protocol.alerts.values import printable
+from protocol.copies import possible_copies
 from protocol.names import kind_in
 from protocol.streams.view import StreamView
 
@@ -45,9 +46,6 @@ class LagReport:
 
 def _can_become_durable(view: StreamView, name: str, has_bucket: bool) -> bool:
     """Whether the cluster has enough stores for a database's copies, counting those that are down or full."""
-    if view.backlog.is_alone:
-        return has_bucket
     ctx = view.ctx
-    nodes = {*ctx.fleet.hosts, *view.members.peers}.difference(view.members.removed)
-    stores = {ctx.writer(node) for node in nodes if ctx.fleet.receives(node, kind_in(name))} - {ctx.writer(ctx.node)}
-    return len(stores) >= ctx.policy_copies(ctx.kind(name), ctx.node)
+    possible = possible_copies(ctx.fleet, view.members.holders(), ctx.node, kind_in(name))
+    return possible >= ctx.policy_copies(ctx.kind(name), ctx.node) or (has_bucket and view.backlog.is_alone)

@@ -69,8 +69,7 @@ class Monitor:
         still_open = {key for key, last in self.sent.items() if last.is_open}
         began = [report.since_ms for report in self.reports.values() if report.role is not Role.OFF]
         since_ms = max(view.ctx.now_ms - RECENT_MS, min(began, default=0))
-        # A node without peers may have adopted a run from a bucket, and its last writer has sent that one's alerts.
-        recent = [run for run in self._source.recent() if run.node == view.ctx.node or not view.backlog.is_alone]
+        recent = [run for run in self._source.recent() if not self._is_adopted(run)]
         for run in recent:
             runs.observe(self._with_doubts(run), inputs.thresholds, since_ms, view.ctx.now_ms, found)
         names = {runs.subject_of(run) for run in recent}
@@ -82,6 +81,11 @@ class Monitor:
         cluster.observe_lags(view, found)
         cluster.observe_certificates(view, inputs.authority_expires_ms, found)
         return found
+
+    def _is_adopted(self, run: RunHealth) -> bool:
+        """Whether a run came from a bucket, so that its last writer has sent its alerts."""
+        view = self._view
+        return view.backlog.is_alone and run.node != view.ctx.node and run.node not in view.members.guests
 
     def _with_doubts(self, run: RunHealth) -> RunHealth:
         """Count a run as interrupted while a host is missing, and after an alert until it gives a sign of life.

@@ -9,7 +9,7 @@ Guests have member rows, but are not in `peers`, `sessions` or `alive`, so nothi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from random import Random
@@ -45,6 +45,7 @@ AUDITED_MS = 600_000  # an audited node may be destroyed for this long, so no ev
 AUDITED_BRIEF_MS = 1_000  # the same for automatic audits, which would otherwise prevent all eviction
 GUEST_HEARTBEAT_MS = 30_000  # a guest advertises its row this often, because SWIM does not probe it
 GUEST_SILENT_MS = 75_000  # one heartbeat may be lost
+GUEST_EXPECTED_MS = 86_400_000  # a guest that vanished with data at risk is reported as down for this long
 CHANGED_STORES_MAX = 16  # above this, the candidate tables are rebuilt: 2 ms for a thousand stores
 
 
@@ -332,23 +333,30 @@ class Membership:
         """Whether a node is alive or has been down for less than the repair grace period."""
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
 
-    def count_holders(self) -> bool:
-        """Record which roots can store copies if the fleet has at most two. Returns whether that set changed.
+    def holders(self) -> Iterator[NodeId]:
+        """Yield the members that can store copies, whether or not they are up. A member may appear twice.
 
         A listed host counts until it is removed, and an unlisted one while it is alive or only briefly down. An
         unlisted ephemeral node that died before this one started counts only until the peers have said who is alive.
         """
-        fleet, roots = self.ctx.fleet, set[NodeId]()
-        informed = bool(self.alive) and self.ctx.now_ms >= self._first_dials_by_ms
-        own = (self.ctx.node,) if self.ctx.scope is None else ()  # a guest stores no replicas
-        for node in chain(own, fleet.hosts, self.peers):
-            host = fleet.host(node)
+        ctx = self.ctx
+        informed = bool(self.alive) and ctx.now_ms >= self._first_dials_by_ms
+        for node in chain((ctx.node,), ctx.fleet.hosts, self.peers):
+            is_own_guest = node == ctx.node and ctx.scope is not None  # its own hosts file may list it
+            if is_own_guest or ctx.fleet.host(node).excluded or node in self.removed:
+                continue
             around = self.is_alive(node) if informed and self.is_ephemeral(node) else self.is_around(node)
-            if not (host.excluded or node in self.removed) and (node in fleet.hosts or around):
-                roots.add(host.nfs_group or node)
-            if len(roots) > 2:
+            if node in ctx.fleet.hosts or around:
+                yield node
+
+    def count_holders(self) -> bool:
+        """Tell the context a member of each of the first three roots. Returns whether `min_copies` may have changed."""
+        by_root: dict[str, NodeId] = {}
+        for node in self.holders():
+            by_root.setdefault(self.ctx.fleet.host(node).nfs_group or node, node)
+            if len(by_root) > 2:
                 break
-        return self.ctx.know_holders(frozenset(roots if len(roots) <= 2 else ()))
+        return self.ctx.know_holders(frozenset(by_root.values()))
 
     def has_root_peers(self) -> bool:
         return bool(self.root_peers())
@@ -506,6 +514,8 @@ class Membership:
         row = self._rows.get(node)
         if row is None or self.is_alive(node) or not self.is_ephemeral(node):
             return node not in self.removed
+        if node in self.guests and self.ctx.now_ms - stamp_ms(row.seq) > GUEST_EXPECTED_MS:
+            return False
         return bool(row.at_risk_count) and not self.has_left(node)
 
     # --- input ---

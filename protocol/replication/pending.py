@@ -341,7 +341,7 @@ class ReplicationBacklog:
 
     @property
     def is_alone(self) -> bool:
-        """Whether this node is the whole fleet, so that nothing can become durable."""
+        """Whether no other member exists or ever did, so that none has rows or copies. It may have guests."""
         return not self.members.peers and all(node == self.ctx.node for node in self.ctx.fleet.hosts)
 
     def is_backed_up(self, record: Record) -> bool:
@@ -568,7 +568,7 @@ class ReplicationBacklog:
             closed = sorted(node for node, row in self.members.alive.items() if not (row.accepting or row.excluded))
             if not closed:
                 why = f"only {len(around.candidates)} eligible stores of the {around.copies} needed are reachable"
-                return Reason(Code.NOT_ENOUGH_NODES, why)
+                return self.ctx.only_copy or Reason(Code.NOT_ENOUGH_NODES, why)
             return Reason(
                 Code.PEER_NOT_ACCEPTING,
                 f"{', '.join(closed)}: online but not accepting replicas (disk limit reached, or draining; see "

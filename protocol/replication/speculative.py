@@ -59,7 +59,7 @@ def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[
     """
     if not members.own.address:
         return []
-    copies = ctx.fleet.min_copies(kind, ctx.node)
+    copies = ctx.policy_copies(kind, ctx.node)
     around = pool(rank_alias(name).encode(), members.candidates(ctx.store, kind.name), copies, 0, kind)
     return [candidate.node for candidate in targets(around.candidates, copies, around.domains)]
 

@@ -69,9 +69,7 @@ def space_for(view: StreamView, run: str, writer: NodeId) -> int | None:
         free_bytes = min(cap_bytes, row.capacity_bytes - routing.min_free_bytes) - row.used_bytes
         space = stored.get(row.store, 0) + (max(0, free_bytes) if row.accepting else 0)
         spaces[row.store] = space if routing.max_bytes is None else min(space, routing.max_bytes)
-    kind = fleet.kind(WATCH_KIND)
-    is_pair = view.ctx.is_pair(writer) and not fleet.states_min_copies(kind, writer)
-    copies = 1 if is_pair or kind is None else fleet.min_copies(kind, writer)
+    copies = view.ctx.policy_copies(fleet.kind(WATCH_KIND), writer)
     return with_copies(list(spaces.values()), copies) if 0 < copies <= len(spaces) else None
 
 

@@ -100,7 +100,7 @@ class Shutdown:
         count = sum(self._is_unreplicated(digest) for digest in flush.unreplicated)
         pending = [each.record for digest in flush.unreplicated for each in self.backlog.of(digest)]
         merged = len(pending) - count_artifacts(pending)  # further parts of the same streams
-        left = Reason(
+        left = self.ctx.only_copy or Reason(
             Code.UNDER_REPLICATED, f"{max(1, count - merged)} artifacts are still at risk; `spore risk` says why"
         )
         self.ctx.emit(Answer(flush.event.request, left if count else NO_REASON, copies=count, durable=not count))
@@ -153,7 +153,7 @@ class Shutdown:
     def report_orphans(self, node: NodeId) -> None:
         """Log a warning if a node that went down had last reported artifacts that were not yet durable."""
         member = self.members.row(node)
-        if member is not None and member.at_risk_count:
+        if member is not None and member.at_risk_count and self.ctx.scope is None:  # a guest cannot act on it
             pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk, by its last report"
             what = f"{node} is gone with {pending}; `spore risk --cluster` lists those without another copy"
             self.ctx.report("warning", "orphans", what)

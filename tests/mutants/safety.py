@@ -99,8 +99,8 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         VERDICT,
         "ignores a stated min_copies in a fleet of two",
-        "protocol/context.py",
-        " and not self.fleet.states_min_copies(kind, origin)",
+        "protocol/copies.py",
+        " and not fleet.states_min_copies(kind, origin)",
         "",
         "-x tests/protocol/core/test_audit.py",
     ),

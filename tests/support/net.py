@@ -174,7 +174,7 @@ class Node:
             self.contexts,
             self.store,
             session=self.sessions.accept,
-            metrics=lambda: b"spore_up 1\n",
+            metrics=lambda: asyncio.sleep(0, b"spore_up 1\n"),
             renew=self.issuer.renew,
             report=self.reports.append,
             refusals=self.refusals,

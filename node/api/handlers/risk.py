@@ -50,8 +50,21 @@ class RiskHandler:
             rows.append({**row, "kept": self._kept(pending)})
         others = [*await self._uncopied_databases(), *self._waiting_for_repair()]
         rows += [{**row, "kept": "file"} for row in others[:limit]]
+        if self.agent.core.ctx.only_copy:
+            rows += (await self._only_copies())[:limit]
         lags, rows = self.agent.live.lags(), self._by_stream(self._with_backups(rows))
         return [{**row, "lag_seconds": lags[row["name"]]} if row["name"] in lags else row for row in rows]
+
+    async def _only_copies(self) -> list[r.RiskRow]:
+        """List the data of other nodes on the cluster's only holder. Content that a stream repeats counts once."""
+        core = self.agent.core
+        rows: dict[tuple[str, bytes], r.RiskRow] = {}
+        async for page in self.agent.manifest.queries.all_artifacts():
+            for record in [each.record for each in page if each.copies and each.record.origin != core.ctx.node]:
+                if not (is_output(record.name) or core.streams.trash.hides(record)):
+                    row = _row(record, 0, 1, core.ctx.only_copy)
+                    rows[called(record.name), record.digest] = {**row, "kept": "copy"}
+        return list(rows.values())
 
     def _with_runs(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
         """Add the runs whose saves lack copies, and say why. No member has the records of a guest's refused save."""
@@ -64,7 +77,7 @@ class RiskHandler:
                     by_name[stream]["why"] = run.why
             elif is_at_risk or is_unsent:
                 size = run.current.size_bytes if run.current else 0
-                needed = self.agent.fleet.routing_for(run.node).min_copies
+                needed = self.agent.core.ctx.policy_copies(None, run.node)
                 row = r.RiskRow(name=stream, digest="", size=size, copies=0, needed=needed, why=run.why)
                 rows.append({**row, "origin": run.node, "lost": False})
         return rows
@@ -117,7 +130,7 @@ class RiskHandler:
 
     async def _uncopied_databases(self) -> list[r.RiskRow]:
         """List the live databases whose latest changes are in no snapshot yet."""
-        needed = self.agent.fleet.routing_for(self.agent.node).min_copies
+        needed = self.agent.core.ctx.policy_copies(None, self.agent.node)
         databases = self.agent.ingestor.databases
         why = sorted((await self.agent.store_monitor.unless_hanging(databases.unsaved, databases.troubles())).items())
         return [{"name": n, "digest": "", "size": 0, "copies": 0, "needed": needed, "why": w} for n, w in why]
@@ -192,7 +205,8 @@ class RiskHandler:
         away = {h.node for h in holdings if not core.members.is_alive(h.node)}
         if not there and not core.members.is_alive(record.origin):
             away.add(record.origin)
-        row = _row(record, len(there), needed, _why(record, sorted(away), there=bool(there), at_origin=at_origin))
+        why = _why(record, sorted(away), there=bool(there), at_origin=at_origin)
+        row = _row(record, len(there), needed, (core.ctx.only_copy or why) if there else why)
         return {**row, "origin": record.origin, "lost": not there and not at_origin}
 
     def _may_be_on_its_way(self, record: Record) -> bool:

@@ -156,6 +156,7 @@ class SafetyHandler:
         left = {(group.folder, group.example, group.files) for group in verdict.unprotected}
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
         ctx = agent.core.ctx
+        is_pair = ctx.policy_copies(None, agent.node) == 1
         response: r.Safe = {
             "safe": verdict.safe,
             "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
@@ -166,7 +167,7 @@ class SafetyHandler:
             "directories": inspection.files.directories,
             "confirmed": inspection.evidence.copies.confirmed,
             "ephemeral_only": verdict.ephemeral_only,
-            "two_nodes": ctx.is_pair(agent.node) and not agent.fleet.states_min_copies(None, agent.node),
+            "two_nodes": is_pair and not agent.fleet.states_min_copies(None, agent.node),
             "group": list(members),
         }
         if agent.external.buckets.each:

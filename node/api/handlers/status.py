@@ -73,6 +73,7 @@ class StatusHandler:
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
         lags = agent.database_lags.current()
+        only_copy = str(agent.core.ctx.only_copy)
         facts: r.Status = {
             "node": agent.node,
             "cluster": agent.fleet.cluster,
@@ -82,7 +83,7 @@ class StatusHandler:
             "ephemeral": host.ephemeral,
             "ephemeral_by": host.ephemeral_by,
             "notices": cast("Notices", self.notices()),
-            "survival": self._survival(),
+            "survival": await self._survival(),
             "excluded": host.excluded,
             "release": release_name(),
             "uptime_seconds": round(time.monotonic() - agent.started, 1),
@@ -90,13 +91,15 @@ class StatusHandler:
             "bytes": sum(kind["bytes"] for kind in kinds.values()),
             "kinds": kinds,
             "at_risk": r.totals(own),
+            "needed_copies": agent.core.ctx.policy_copies(None, agent.node),
+            "only_copy": only_copy,
             "disk": await self._disk_facts(space, brief),
             "repair": {"waiting": waiting},
             "external": agent.external.facts(),
             "store": self._store_facts(),
             "databases": databases,
             "lag_seconds": agent.live.lags() | {lag.name: lag.seconds for lag in lags},
-            "lag_advice": {lag.name: lag.advice for lag in lags if lag.exceeds(ADVICE_SECONDS)},
+            "lag_advice": {lag.name: lag.advice for lag in lags if lag.exceeds(ADVICE_SECONDS) and not only_copy},
             "database_codes": {name: code_in(why) for name, why in databases.items()},
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
             "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},
@@ -141,10 +144,9 @@ class StatusHandler:
         texts = {run.name: attention_of(run, self.agent.now_ms()) for run in self.agent.run_monitor.recent()}
         return [{"name": name, "attention": text} for name, text in texts.items() if text]
 
-    def _survival(self) -> Survival:
+    async def _survival(self) -> Survival:
         """Report what would be lost if this node died now, and how much could be uploaded after a preemption notice."""
-        buckets = self.agent.external.buckets
-        meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
+        meter = await self.agent.exposure()
         return cast("Survival", {**asdict(meter), "lost_kinds": list(meter.lost_kinds)})
 
     async def _disk_facts(self, space: DiskState, brief: bool = False) -> Disk:

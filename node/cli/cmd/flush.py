@@ -37,7 +37,8 @@ def flush(deadline: float, directory: Path, as_json: bool) -> None:
         print_reasons("at risk", left, "`spore risk`")
     if facts["durable"]:
         return
-    if facts["why"] and not facts["at_risk"]["artifacts"]:
+    has_no_holder = facts.get("why_code") == Code.NOT_ENOUGH_NODES
+    if has_no_holder or (facts["why"] and not facts["at_risk"]["artifacts"]):
         message = f"some data is not durable ({plain(facts['why'])[:WHY_MAX]}); see `spore risk`"
         raise CommandError(message, code=row_code(facts, Code.UNDER_REPLICATED))
     message = f"{amount(facts['at_risk'])}, not durable after {in_time(deadline)}; `spore risk` says why"

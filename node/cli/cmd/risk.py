@@ -36,13 +36,17 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
         if as_json:
             print_json_rows([*rows, *lost_runs])
         elif cluster:
-            _print_cluster_risk([row for row in rows if not row.get("orphaned")])
+            _print_cluster_risk(
+                [row for row in rows if not row.get("orphaned")], client.ask("status").get("only_copy", "")
+            )
             _print_orphans([row for row in rows if row.get("orphaned")])
         else:
             for row in lost_runs:
                 print(plain(f"{row['name']} is at risk: {row['why']}"))
             status = client.ask("status")
-            if rows or undurable_changes(status):
+            if status.get("only_copy"):
+                _print_only_copies(rows, status)
+            elif rows or undurable_changes(status):
                 _print_risk(rows, status)
             elif not lost_runs:
                 print("nothing is at risk: every artifact accepted here is durable on other nodes")
@@ -77,6 +81,14 @@ def _print_risk(rows: list[dict[str, Any]], status: dict[str, Any]) -> None:
     _print_unkept([row for row in accepted if not row["copies"]])
 
 
+def _print_only_copies(rows: list[dict[str, Any]], status: dict[str, Any]) -> None:
+    note = status["only_copy"]
+    if cells := [(row["name"], in_bytes(row["size"]), row["why"].replace(note, "only here")) for row in rows]:
+        print_table(["name", "size", "why"], cells, right=["size"])
+        print(f"if this node died now you would lose {loss(status['at_risk'], status)}")
+    print(plain(note))
+
+
 def _print_down(peers: list[dict[str, Any]]) -> None:
     persistent = [peer for peer in peers if peer.get("expected", True) and not peer["ephemeral"]]
     if down := [peer["node"] for peer in persistent if peer["state"] not in ("alive", "suspect")]:
@@ -99,9 +111,10 @@ def _print_orphans(rows: list[dict[str, Any]]) -> None:
         print_table(["unfinished", "size", "why"], [(r["name"], in_bytes(r["size"]), r["why"]) for r in rows], ["size"])
 
 
-def _print_cluster_risk(rows: list[dict[str, Any]]) -> None:
+def _print_cluster_risk(rows: list[dict[str, Any]], only_copy: str) -> None:
+    rows = [row for row in rows if not (only_copy and row["why"] == only_copy)]
     if not rows:
-        print("nothing is at risk: every artifact in the cluster has enough copies")
+        print(plain(only_copy) or "nothing is at risk: every artifact in the cluster has enough copies")
         return
     cells = [(r["name"], in_bytes(r["size"]), r["origin"], f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
     print_table(["name", "size", "origin", "copies", "why"], cells, right=["size"], spare=["origin", "size"])

@@ -90,7 +90,7 @@ def _describe_safe(facts: dict[str, Any]) -> list[str]:
     if group := facts.get("group"):
         lines.append(f"these nodes were checked too, and can be destroyed with it: {', '.join(group)}")
     if facts.get("two_nodes"):
-        lines.append("this cluster has two nodes, so one other copy is enough; set min_copies to require more")
+        lines.append("only one other node stores copies, so one other copy is enough; set min_copies to require more")
     if count := facts.get("ephemeral_only"):
         lines.append(
             f"warning: the copies of {counted(count, 'artifact')} are on ephemeral nodes only; add a persistent "

@@ -87,7 +87,9 @@ def _print_risk(facts: dict[str, Any]) -> None:
     """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
     changes = undurable_changes(facts)
-    if risk["artifacts"]:
+    if note := facts.get("only_copy"):
+        print(f"copies   {plain(note)}")
+    elif risk["artifacts"]:
         print(f"at risk  {amount(risk)}{changes and ', and '}{changes}  (see `spore risk`)")
     else:
         print(f"at risk  {changes or amount(risk)}")

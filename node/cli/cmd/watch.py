@@ -63,6 +63,8 @@ def watch(
 
 def _print_watch(row: dict[str, Any], taken: dict[str, Any]) -> None:
     state = "durable" if taken["durable"] else "not durable yet; `spore watch` shows the state"
+    if taken.get("why_code") == Code.NOT_ENOUGH_NODES:
+        state = f"stored here; {plain(taken['why'])}"
     amount = f"{counted(taken['files'], 'file')}, {in_bytes(taken['bytes'])}, " if taken["snapshot"] else ""
     print(f"watching {plain(row['path'])} as {plain(row['name'])}: {amount}{state}")
     if new := [path for path in taken["excluded"] if path not in row["excluded"]]:
@@ -94,5 +96,5 @@ def _print_watches(rows: list[dict[str, Any]], as_json: bool) -> None:
 
 
 def _state(row: dict[str, Any]) -> str:
-    state = row["why"] or ("durable" if row["durable"] else "not durable yet")
+    state = row["why"] or ("durable" if row["durable"] else "not durable yet" if row["copies"] else "on one node")
     return str(state) if row["watched"] else f"{state}; not watched here"

@@ -37,6 +37,8 @@ def summarize(facts: Fields, peers: Sequence[Fields] = ()) -> list[str]:
     if problems:
         more = [f"and {len(problems) - LINES_MAX} more: see `spore status`"] * (len(problems) > LINES_MAX)
         return [f"not all is well on {who}:", *(f"  {line}" for line in [*problems[:LINES_MAX], *more])]
+    if note := facts.get("only_copy"):
+        return [f"all is well on {who}", f"  {note}"]
     changed = len(facts.get("databases", {}))
     return [
         f"all is well on {who}: {counted(facts['members']['alive'], 'node')} up, nothing here is at risk",
@@ -52,7 +54,9 @@ def _data_at_risk(facts: Fields) -> Iterator[str]:
     yield from (run["attention"] for run in runs[:NAMED_MAX])
     if runs[NAMED_MAX:]:
         yield f"{len(runs) - NAMED_MAX} more runs need attention; see `spore runs`"
-    if facts["at_risk"]["artifacts"]:
+    is_in_bucket = _has_only_backups(facts) and not facts.get("survival", {}).get("lost_artifacts", 1)
+    expects_copies = not (facts.get("only_copy") or is_in_bucket)
+    if expects_copies and facts["at_risk"]["artifacts"]:
         yield f"at risk: {amount(facts['at_risk'])}; `spore risk` says why"
     if (left := facts.get("unprotected", {})).get("files"):
         yield f"not protected: {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}; `spore risk` says why"
@@ -60,7 +64,7 @@ def _data_at_risk(facts: Fields) -> Iterator[str]:
         yield "the scan of the root is incomplete; `spore safe` scans it and reports more"
     if failing := sum(not _is_only_changed(facts, name) for name in facts.get("databases", {})):
         yield f"no snapshot of {counted(failing, 'database')}; `spore risk` says why"
-    if waiting := facts.get("repair", {}).get("waiting"):
+    if expects_copies and (waiting := facts.get("repair", {}).get("waiting")):
         yield f"too few copies of {counted(waiting, 'artifact')}; see `spore risk --cluster`"
     for place in facts.get("external", ()):
         if place["last"] and (place["last"]["state"] == "failed" or place["last"]["left"]):
@@ -72,8 +76,13 @@ def _unreachable(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
     if away := [p["node"] for p in peers if p["state"] not in ("alive", "removed") and not p.get("ephemeral")]:
         who = ", ".join(away) if len(away) <= NAMED_MAX else counted(len(away), "node")
         yield f"no answer from {who}; see `spore peers`"
-    elif facts["members"]["alive"] < 2:
+    elif facts["members"]["alive"] < 2 and not (facts.get("only_copy") or _has_only_backups(facts)):
         yield "there is no other node to store copies; add one with `spore invite`"
+
+
+def _has_only_backups(facts: Fields) -> bool:
+    """Whether this is the only node that is up, and it has a backup target that works."""
+    return facts["members"]["alive"] < 2 and any(not place.get("why") for place in facts.get("external", ()))
 
 
 def _faults(facts: Fields) -> Iterator[str]:

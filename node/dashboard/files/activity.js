@@ -44,7 +44,7 @@ export function showTransfers() {
     h("ul.rows", pushes.map(push), moving.transfers.map(transfer), moving.breakers.map(breaker), (moving.lags ?? []).map(lag)),
     moving.count > moving.transfers.length && h("p.note", `and ${number(moving.count - moving.transfers.length)} more`),
     !moving.count && !pushes.length && calm(moving.rate ? "This machine is sending." : "No transfers are active."),
-    status.repair.waiting > 0 && h("p.note", `Waiting for repair: ${counted(status.repair.waiting, "artifact")} with too few copies.`),
+    status.repair.waiting > 0 && !status.only_copy && h("p.note", `Waiting for repair: ${counted(status.repair.waiting, "artifact")} with too few copies.`),
     moving.picture && picture(moving.picture, "This machine's upload rate over the last two minutes"),
   );
 }

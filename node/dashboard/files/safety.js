@@ -44,7 +44,8 @@ function answer(how, verdict) {
     verdict.lost_count > 0 && `${counted(verdict.lost_count, "artifact")} (${bytes(verdict.lost_bytes)}) that ${verdict.lost_count === 1 ? "is" : "are"} not safe elsewhere`,
     verdict.files > 0 && `${counted(verdict.files, "file")} (${bytes(verdict.bytes)}) that ${verdict.files === 1 ? "is" : "are"} not protected`,
   ];
-  return ["Not now", `Destroying it would lose ${verdict.checked_at && verdict.complete ? "" : "at least "}${what.filter(Boolean).join(", and ")}.`];
+  const note = state.parts.status.only_copy;
+  return [note ? "No" : "Not now", `Destroying it would lose ${verdict.checked_at && verdict.complete ? "" : "at least "}${what.filter(Boolean).join(", and ")}.${note ? ` ${note}.` : ""}`];
 }
 
 function check() {
@@ -74,7 +75,7 @@ export function showVerdict() {
     h(
       "div.answer",
       h("span.sign", { "aria-hidden": "true" }),
-      h("div.words", h("h2", { id: "verdict-title" }, "Can this machine be destroyed now?"), h("p.short", short), h("p.long", long)),
+      h("div.words", h("h2", { id: "verdict-title" }, "Can this machine be destroyed now?"), h("p.short", short), h("p.long", sentence(long))),
       h("div.actions", button("Check now…", check, how === "yes" ? "" : ".main"), state.owner && button(status.draining ? "End the drain…" : "Drain…", drain)),
     ),
     verdict.lost.length > 0 &&

@@ -14,7 +14,7 @@ function watchRow(row) {
     row.time ? `${span(now() - row.time)} ago` : "none yet",
     name(row.node),
     bytes(row.bytes),
-    row.time && !row.durable ? chip("not durable", "warn") : `${number(row.copies)} remote`,
+    row.time && !row.durable && !state.parts.status?.only_copy ? chip("not durable", "warn") : `${number(row.copies)} remote`,
   ];
 }
 

@@ -12,6 +12,7 @@ from node.workflows.doctor.examination import Examination, Probe, is_missing
 from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
+from protocol.scope import GUEST_ROLE
 
 Level = Literal["ok", "warning", "problem"]
 CLOCK_WARNING_SECONDS = 2.0  # any time service does better
@@ -59,7 +60,8 @@ def _config(found: Examination) -> Iterator[Finding]:
         Finding("warning", problem.message, problem.suggestion or "see `spore check`") for problem in file.warnings
     ]
     findings += [Finding("warning", message, "run `spore restart`") for message in status.get("not_applied", ())]
-    if differing := [p["node"] for p in found.peers if p["state"] == "alive" and p.get("policy") == "differs"]:
+    members = [peer for peer in found.peers if not peer.get("role", "").startswith(GUEST_ROLE)]
+    if differing := [p["node"] for p in members if p["state"] == "alive" and p.get("policy") == "differs"]:
         message = f"the configuration differs on {_named(differing)}, so no old version is deleted anywhere"
         findings.append(Finding("problem", message, "run `spore config apply` on an issuer, or site.yml with Ansible"))
     else:
@@ -160,13 +162,13 @@ def _disks(found: Examination) -> Iterator[Finding]:
 
 def _holders(found: Examination) -> Iterator[Finding]:
     """Check that enough other nodes have space for this node's data."""
-    if found.fleet is None or found.status.get("external"):
+    if note := found.status.get("only_copy"):
+        yield Finding("ok", note)
+    if note or found.status.get("external"):
         return
-    node, alive = found.status["node"], [peer for peer in found.peers if peer["state"] == "alive"]
+    alive = [peer for peer in found.peers if peer["state"] == "alive"]
     accepting = sum(peer["accepting"] for peer in alive)
-    needed = found.fleet.routing_for(node).min_copies
-    if len(found.fleet.hosts) <= 2 and not found.fleet.states_min_copies(None, node):
-        needed = 1
+    needed = found.status.get("needed_copies", 1)  # an older agent does not say
     if accepting < needed:
         full = [peer["node"] for peer in alive if not (peer["accepting"] or peer["ephemeral"])]
         remedy = (

@@ -214,7 +214,7 @@ def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
             agent.transfers.watch = lambda: {}["missing"]  # type: ignore[method-assign]
             await until(lambda: not agent.healthy(), "the watchdog to be told")
             assert (await service.status(False))["not_running"] == ["periodic: watch_transfers"]
-            assert b"spore_not_running 1.0" in agent.render_metrics()
+            assert b"spore_not_running 1.0" in await agent.render_metrics()
             assert Report("error", "fault", "periodic: watch_transfers failed: KeyError: 'missing'") in reports
             service.close()
         finally:

@@ -12,6 +12,7 @@ import pytest
 from node.pki.certificates import DAY_SECONDS
 from node.workflows.doctor.checks import diagnose
 from node.workflows.doctor.examination import Examination, Probe, clock_offset, examine
+from protocol.scope import GUEST_ROLE
 from tests.support.command_line import printed, spore
 
 HOSTS = """cluster: fleet
@@ -46,8 +47,13 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Examination:
         starts_at_boot=True,
         taken_port=0,
         installed_release="1.0",
-        status={"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK},
-        peers=[peer("b"), peer("c"), peer("spot", state="down", ephemeral=True, release="0.1")],
+        status={"node": "a", "uptime_seconds": 5, "release": "1.0", "disk": DISK, "needed_copies": 2},
+        peers=[
+            peer("b"),
+            peer("c"),
+            peer("pod", role=f"{GUEST_ROLE}1", policy="differs"),
+            peer("spot", state="down", ephemeral=True, release="0.1"),
+        ],
         limits=[UNLIMITED],
         probes=[Probe("b", "10.0.0.2:7946", "", 0.0), Probe("c", "10.0.0.3:7946", "", 0.5)],
     )

@@ -20,7 +20,7 @@ def fetch(port: int, path: str = "/metrics") -> bytes:
 def test_the_port_serves_only_metrics() -> None:
     async def story() -> None:
         (port,) = free_ports(1)  # outside the range of ephemeral ports
-        shown = MetricsPort(lambda: b"spore_accepting 1.0\n", lambda report: None)
+        shown = MetricsPort(lambda: asyncio.sleep(0, b"spore_accepting 1.0\n"), lambda report: None)
         await shown.start(port)
         assert await asyncio.to_thread(fetch, port) == b"spore_accepting 1.0\n"
         with pytest.raises(urllib.error.HTTPError, match="404"):
@@ -36,7 +36,7 @@ def test_a_port_that_is_taken_is_reported_and_stops_nothing() -> None:
     async def story() -> list[Report]:
         reports: list[Report] = []
         with socket.create_server(("127.0.0.1", 0)) as taken:
-            shown = MetricsPort(lambda: b"", reports.append)
+            shown = MetricsPort(lambda: asyncio.sleep(0, b""), reports.append)
             await shown.start(taken.getsockname()[1])
             await shown.stop()
         await shown.stop()
