@@ -38,7 +38,7 @@ MEMBERSHIP_EVENTS = frozenset(
 )  # events that invalidate a safety check
 STATUS = (
     "node", "cluster", "role", "ephemeral", "excluded", "release", "notices", "artifacts", "bytes", "kinds", "members",
-    "external", "healthy", "not_running", "draining", "drain_why", "shut_out", "repair", "only_copy",
+    "external", "healthy", "not_running", "draining", "drain_why", "shut_out", "repair",
 )  # fmt: skip
 
 _LOGGER = logging.getLogger("spore")
@@ -185,6 +185,7 @@ class Feed:
             if before and before[key] != status[key]:
                 self._hurry(query)
         facts = {key: status[key] for key in STATUS}
+        facts["only_copy"] = status.get("only_copy", "")
         facts["config_alarms"] = status.get("config", {}).get("alarms", [])
         facts["disk"] = {key: status["disk"][key] for key in ("used_percent", "cap_percent", "accepting", "trouble")}
         self._publish("status", {**facts, "log_full": bool(status["wal"]["waits_seconds"])}, began)
@@ -226,7 +227,7 @@ class Feed:
 
     async def _risk(self) -> None:
         status = self._evidence.status
-        some = (status["at_risk"]["artifacts"] or status["databases"]) and not status["only_copy"]
+        some = (status["at_risk"]["artifacts"] or status["databases"]) and not status.get("only_copy")
         self._evidence.risk = await self._api.risk(False, limit=RISKS_MAX) if some else []
         pushes = []
         for row in sorted(self._evidence.risk, key=lambda row: -row["size"])[:PUSHES_MAX]:

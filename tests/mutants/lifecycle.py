@@ -20,7 +20,7 @@ LIFECYCLE_MUTANTS: tuple[Mutant, ...] = (
         LIFECYCLE,
         "reports a stop as safe although the final flush failed",
         "node/workflows/lifecycle.py",
-        "    if safe and not reasons:",
+        "    if (safe or only_copy) and not reasons:",
         "    if True:",
         REAL_AGENTS,
     ),

@@ -30,6 +30,7 @@ from protocol.swim.claims import Standing
 from storage.blobstore.disk_space import DiskState
 
 if TYPE_CHECKING:
+    from node.ingest.watcher import Watcher
     from node.ipc.json_types.artifacts import DamagedFile
     from node.ipc.json_types.nodes import (
         ClusterTotals,
@@ -125,15 +126,22 @@ class StatusHandler:
         if not brief and (conflicts := await bounded(self.conflict.conflict_status, None)):
             facts["set_apart"], facts["behind"] = conflicts["set_apart"], conflicts["behind"]
         if (watcher := agent.ingestor.watcher) is not None:
-            watched = watcher.facts
-            facts["watcher"] = {"notified": watched.notified, "waiting": watched.candidates, "scans": watched.scans}
-            facts["watcher"]["open"] = len(watcher.being_written)
-            facts["watcher"]["taking_in"] = len(agent.ingestor.queue) + len(agent.ingestor.running)
+            facts["watcher"] = self._watcher_facts(watcher)
         if cluster:
             facts["cluster_members"] = await self.peers()
             summary = members_summary(self.policy.candidates())
             facts["cluster_totals"] = cast("ClusterTotals", {**summary, "repair_waiting": waiting})
         return facts
+
+    def _watcher_facts(self, watcher: Watcher) -> dict[str, int | bool]:
+        ingestor = self.agent.ingestor
+        return {
+            "notified": watcher.facts.notified,
+            "waiting": watcher.facts.candidates,
+            "scans": watcher.facts.scans,
+            "open": len(watcher.being_written),
+            "taking_in": len(ingestor.queue) + len(ingestor.running),
+        }
 
     def _wal_facts(self) -> WalStatus:
         usage, waits_seconds = self.agent.wal.usage(), self.agent.committer.waits_seconds()
