@@ -105,7 +105,7 @@ class EffectExecutor:
             case f.Publish():
                 self.context.spawn(self._publish(effect))
             case f.Unlink():
-                self.context.spawn(self._unlink(effect))
+                self.context.unlinking.add(self.context.spawn(self._unlink(effect)))
             case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index() | f.ListPrivate():
                 shared_root.perform(self.context, effect)
             case f.CheckHeld():

@@ -3,6 +3,7 @@
 Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
 `pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404.
 With `retired`, it asks for a stream's retired snapshots, and with `erased`, whether the node has applied some erasures.
+With `emptied`, it asks the node to delete a run's retired snapshots.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
 from protocol.retention import erasure
+from protocol.retention.cleanup import records_below
 from protocol.values import Digest, NodeId
 from storage.blobstore.trash import Trash, Trashed, TrashReason
 from storage.manifest.queries import check_glob
@@ -91,11 +93,25 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
                     return {"erased": False}
                 await context.in_thread(context.blobstore.trash.erase, name, until)
             return {"erased": True}
+        case {"emptied": [str(run), str(last)]}:
+            return {"emptied": await _empty(context, run, last)}
         case {"pattern": str(pattern), "after": str(after)}:
             check_glob(pattern)
             page, following = await local_page(context, pattern, after)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
+
+
+async def _empty(context: AgentContext, run: str, last: str) -> bool:
+    """Empty a run's trash, unless retired snapshots have yet to enter it. `last` names the last retired index."""
+    core = context.core
+    known = records_below(core.streams, run)
+    if core.deletions.dropping or any(each.name == last or core.streams.retirements.covers(each) for each in known):
+        return False
+    if unlinking := [*context.unlinking]:
+        await asyncio.wait(unlinking)
+    await context.in_thread(context.blobstore.trash.empty, run)
+    return True
 
 
 def _retired(trash: Trash, stream: str) -> dict[str, object]:
@@ -150,7 +166,7 @@ async def ask_each(context: AgentContext, ask: Callable[[NodeId], Awaitable[None
 
 
 async def query(context: AgentContext, node: NodeId, key: str, value: object, seconds: float = PAGE_SECONDS) -> Any:
-    """Send the request `retired` or `erased`. An older release takes it for that of a page, which is empty."""
+    """Send the request `retired`, `erased` or `emptied`. An older release answers with an empty page."""
     fields = await _post(context, node, {key: value, "pattern": "-", "after": "f" * 16}, seconds)
     if key not in fields:
         raise _failed(Code.PEER_TOO_OLD, "it runs an older release, whose trash keeps only files, for a day")

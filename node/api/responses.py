@@ -220,6 +220,13 @@ class Purged(RemovedMany):
     remaining: list[NameReason]  # the nodes and backups that may still have copies
 
 
+class RemovedRun(TypedDict):
+    name: str
+    snapshots: dict[str, str]  # the checkpoint of each deleted snapshot, by id
+    kept: dict[str, str]  # why each other older one stays, by id
+    remaining: list[NameReason]  # what could not be deleted or purged
+
+
 class MatchRow(Version):
     folder: bool
     match: str  # `name`, `glob` or `prefix`; `newest` for a checkpoint that expiry keeps

@@ -237,6 +237,20 @@ ROUTES: Mapping[str, Route] = {
         },
         owners_only=True,
     ),
+    # Deletes a run or its older saves. Returns no row if the arguments do not select the run.
+    "rm_run": Route(
+        "removal",
+        {
+            "name": _TEXT,
+            "history": _FLAG,  # only its older saves
+            "version": _WORD,  # with `history`: only the save with this id or digest prefix
+            "finished": _FLAG,  # only if it has finished
+            "older_seconds": _SECONDS,  # with `finished`: the minimum age
+            "purge": _FLAG,  # also empty its trash
+            "dry_run": _FLAG,  # delete nothing
+        },
+        owners_only=True,
+    ),
     # Deletes names whose newest version is old.
     "expire": Route(
         "removal",

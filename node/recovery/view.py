@@ -2,36 +2,21 @@
 
 from __future__ import annotations
 
-import sqlite3
-import time
-import weakref
 from collections.abc import Sequence
 from pathlib import Path
-from random import Random
 
 from node.backup.streams.layout import folder_of
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.reader.store import NoStoreError, Reader
 from node.reader.unnamed import unnamed_snapshots
-from protocol.core import NodeCore
-from protocol.fleet import RESERVED_KIND, WATCH_KIND, Fleet
+from node.workflows.offline_views import records_view
+from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import OWN_FOLDER, called, folder_name, is_composite
-from protocol.sketch.sketch import Sketch
 from protocol.streams.lease_record import LEASES, Lease
 from protocol.streams.order import result_of, snapshots_of
 from protocol.streams.output import is_output
 from protocol.streams.summary import Summary, short_name, stream_of
-from protocol.values import NO_DIGEST, STORE_BYTES, Batch, Place, Record, Rows, State
-from storage.manifest.lookups import ManifestReader
-from storage.manifest.migrations import migrate
-from storage.manifest.writes import statements
-
-NODE = "-"  # no real node has this name
-
-
-class _Manifest(ManifestReader):
-    def sketch(self) -> Sketch:
-        raise AssertionError("this manifest is compared with no other")
+from protocol.values import NO_DIGEST, Record, State
 
 
 class StoreView:
@@ -45,16 +30,7 @@ class StoreView:
         self._unnamed = unnamed_snapshots(self.reader)
         self._records = [*self.reader.records.values(), *(record for each in self._unnamed for record in each)]
         stored = {record.digest for record in self._records if self.reader.copies(record.digest)}
-        places = tuple(Place(digest.hex(), digest, 0, 0, 0, 0) for digest in stored)
-        rows = Rows((*self._records, *self._default_leases()))
-        connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        weakref.finalize(self, connection.close)
-        migrate(connection)
-        for statement in statements([Batch(rows, places)]):
-            connection.executemany(*statement)
-        core = NodeCore(NODE, bytes(STORE_BYTES), Fleet(NODE), _Manifest(connection), Random(), 0)
-        core.ctx.now_ms = time.time_ns() // 10**6
-        self.streams = core.streams
+        self.streams = records_view([*self._records, *self._default_leases()], stored)
 
     def _default_leases(self) -> list[Record]:
         """Return a lease for every directory, so that `spore runs` lists it. Any real lease outranks it."""

@@ -18,6 +18,7 @@ from contextlib import suppress
 from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.server import BulkServer
@@ -133,6 +134,7 @@ class AgentContext:
         self._requests = 0
         self._events: deque[e.Event] = deque()
         self._handling = False
+        self.unlinking: WeakSet[asyncio.Task[Any]] = WeakSet()  # they may be moving files into the trash
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dead: list[str] = []  # the names of permanent tasks that have ended
 
@@ -313,10 +315,11 @@ class AgentContext:
                 self.report(Report("warning", "tried_again", why))
             await asyncio.sleep(AGAIN_SECONDS)
 
-    def spawn(self, work: Coroutine[Any, Any, object], permanent: str = "") -> None:
+    def spawn(self, work: Coroutine[Any, Any, object], permanent: str = "") -> asyncio.Task[Any]:
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(lambda ended: self._ended(ended, permanent))
+        return task
 
     def _ended(self, task: asyncio.Task[Any], permanent: str) -> None:
         self._tasks.discard(task)

@@ -10,7 +10,7 @@ import os
 import shutil
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,16 +22,26 @@ from node.config.local_host import root_of
 from node.directories.replica_notes import assembled_paths
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.errors import usage_errors
+from node.workflows.offline_views import manifest_view
+from protocol.collector.entries import GROUP_DIGITS, TrashEntry, group_prefix
 from protocol.errors import Code
+from protocol.fleet import WATCH_KIND
 from protocol.names import OWN_FOLDER, PEERS_FOLDER, called
+from protocol.retention import usage
+from protocol.retention.cleanup import records_below
+from protocol.streams.summary import short_name
+from protocol.streams.trash import top_of
+from protocol.streams.view import StreamView
 from storage.manifest.usage import UsageReader
 from storage.portable.walk import walk
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.commands import DiskUsage, PrefixUsage
+    from node.ipc.json_types.commands import DiskUsage, PrefixUsage, RunUsage
 
 BLOCK_BYTES = 512  # the unit of st_blocks: inode(7)
 LARGEST_MAX = 10
+
+Claim = tuple[str, str, str]  # a use, a run, and a path in the root
 
 # Each purpose, with its description and the way to free its space.
 PURPOSES = {
@@ -57,6 +67,7 @@ class _Tally:
     files: Counter[str] = field(default_factory=Counter)
     size_bytes: Counter[str] = field(default_factory=Counter)
     unreadable: int = 0
+    stored: dict[str, int] = field(default_factory=dict)  # the bytes of stored and trashed files, by path in the root
     _unseen: dict[tuple[int, int], tuple[int, str, int]] = field(default_factory=dict)  # links left, purpose, bytes
 
     def add_tree(self, top: Path, purpose_of: Callable[[str], str], skipped: Path) -> None:
@@ -67,6 +78,8 @@ class _Tally:
             else:
                 links, purpose = status.st_nlink, purpose_of(path)
                 self._add(purpose, 1, size_bytes)
+                if purpose in ("stored", "trash"):
+                    self.stored[f"{OWN_FOLDER}/{path}"] = size_bytes
             if links > 1:
                 self._unseen[key] = links - 1, purpose, size_bytes
 
@@ -100,7 +113,7 @@ def measure(directory: Path) -> DiskUsage:
     if not (directory / HOSTS_FILE_NAME).exists():
         raise CommandError(f"there is no node at {directory}; pass its data directory", EXIT_USAGE)
     directory = directory.resolve()
-    node, replicas, largest = _read_manifest(directory / "manifest.db")
+    node, replicas, largest, claims = _read_manifest(directory / "manifest.db")
     with usage_errors(ConfigError, StartupError):
         fleet = load_fleet(directory / HOSTS_FILE_NAME)
         root = (root_of(fleet.host(node), directory) if node else directory / "files").resolve()
@@ -121,26 +134,65 @@ def measure(directory: Path) -> DiskUsage:
             if tally.files[name]
         ],
         "largest": largest,
+        "runs": run_rows(usage.divide([*claims, *_trash_claims(claims, tally.stored)], tally.stored)),
         "disk": {"used_bytes": disk.used, "available_bytes": disk.free},
         "unreadable": tally.unreadable,
     }
 
 
-def _read_manifest(path: Path) -> tuple[str, set[str], list[PrefixUsage]]:
-    """Return the node's name, the paths of replicas, and the name prefixes whose local copies are largest."""
+def run_rows(totals: dict[str, Counter[str]]) -> list[RunUsage]:
+    """Describe the runs that take space, the largest first."""
+    rows: list[RunUsage] = [
+        {
+            "name": short_name(run),
+            "bytes": size_bytes,
+            "current_bytes": uses[usage.CURRENT],
+            "history_bytes": uses[usage.HISTORY],
+            "trash_bytes": uses[usage.TRASH],
+        }
+        for run, uses in totals.items()
+        if (size_bytes := uses.total())
+    ]
+    return sorted(rows, key=lambda row: -row["bytes"])
+
+
+def _claims(view: StreamView) -> Iterator[Claim]:
+    """Yield the files of each run and watched directory. One claim without a file names a run that has only trash."""
+    deleted = [deletion.run for deletion in view.trash.records().values()]
+    for run in {*map(top_of, view.names(WATCH_KIND)), *deleted}:
+        yield usage.TRASH, run, ""
+        current = usage.current_records(view, run)
+        for record in records_below(view, run):
+            use = usage.CURRENT if record in current else usage.HISTORY
+            for place in view.ctx.catalog.places(record.digest):
+                yield usage.TRASH if view.trash.hides(record) else use, run, place.path
+
+
+def _trash_claims(claims: list[Claim], paths: Iterable[str]) -> Iterator[Claim]:
+    runs = {group_prefix(run): run for _, run, _ in claims}
+    for path in paths:
+        entry = TrashEntry.parsed(Path(path).stem)
+        if entry and (run := runs.get(entry.group[: GROUP_DIGITS // 2])):
+            yield usage.TRASH, run, path
+
+
+def _read_manifest(path: Path) -> tuple[str, set[str], list[PrefixUsage], list[Claim]]:
+    """Return the node's name, the paths of replicas, the prefixes with the largest copies, and the files of runs."""
     if not path.exists():
-        return "", set(), []
+        return "", set(), [], []
     counts, sizes = Counter[str](), Counter[str]()
     try:
         with closing(UsageReader(path)) as reader:
             for name, size_bytes in reader.copies():
-                prefix = "/".join(called(name).split("/")[:-1][:2]) + "/"
+                parts = called(name).split("/")
+                folders = parts if parts[0] == WATCH_KIND else parts[:-1]
+                prefix = "/".join(folders[:2]) + "/"
                 counts[prefix] += 1
                 sizes[prefix] += size_bytes
             largest: list[PrefixUsage] = [
                 {"prefix": p, "artifacts": counts[p], "bytes": size} for p, size in sizes.most_common(LARGEST_MAX)
             ]
-            return reader.node(), reader.replica_paths(), largest
+            return reader.node(), reader.replica_paths(), largest, [*_claims(manifest_view(reader.connection))]
     except sqlite3.Error as error:
         message = f"{path} cannot be read ({error}); run this as the agent's user"
         raise CommandError(message, code=Code.MANIFEST_ERROR) from error

@@ -79,6 +79,12 @@ class Collector:
         self._remove_all(entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefix))
         self._remove_all(versions)
 
+    def empty(self, run: str) -> None:
+        """Remove the snapshots and parts that a run has here now. Unlike an erasure, this affects no later ones."""
+        prefix = group_prefix(run)
+        for reason in (TrashReason.SNAPSHOT, TrashReason.PART):
+            self._remove_all(entry for entry in self.contents.queues[reason] if entry.group.startswith(prefix))
+
     def _remove_unwanted(self) -> None:
         snapshots = self.contents.snapshots
         self._remove_all(entry for entry in snapshots if self.admission.is_unwanted(snapshots[entry].index))

@@ -1,6 +1,7 @@
 """Decides which control records a backup stores beside a stream's snapshots: its holds, and the lease of its run.
 
 With them, a node that has only the backup keeps the same snapshots, and chooses the same current one.
+`spore rm --purge --to` adds the deletion of the run, for the machines that still have its records.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ def leased_run(name: str) -> str | None:
 
 
 def controlled_stream(name: str) -> str | None:
-    """Return the stream in the name of a hold or a run's lease, or None for any other name."""
+    """Return the stream in the name of a hold, a deletion or a run's lease, or None for any other name."""
     if (held := held_snapshot(name)) is not None:
         return held[0]
     run = leased_run(name)
-    return None if run is None else stream_of(run)
+    return (deleted_stream(name) or None) if run is None else stream_of(run)
 
 
 def stream_described_by(name: str) -> str | None:
     """Return the stream in the name of a retirement, a deletion, a hold or a run's lease, or None for any other."""
     retired = retired_epoch(name)
-    return retired[0] if retired else deleted_stream(name) or controlled_stream(name)
+    return retired[0] if retired else controlled_stream(name)
 
 
 def stream_or_run_of(name: str) -> str | None:

@@ -159,12 +159,19 @@ def delete_snapshot(stream: str, epoch: Epoch, number: int) -> list[Declare]:
 
 
 def retire_snapshots(
-    view: StreamView, stream: str, surplus: Collection[Record], durable: Record | None = None
+    view: StreamView,
+    stream: str,
+    surplus: Collection[Record],
+    durable: Record | None = None,
+    epochs: Mapping[str, Epoch] | None = None,
 ) -> list[Declare]:
-    """Retire some snapshots of epochs that nobody writes. The holders have acknowledged the parts of `durable`."""
+    """Retire some snapshots of epochs that nobody writes. The holders have acknowledged the parts of `durable`.
+
+    A caller that also ends protections passes the `epochs` without them.
+    """
     if not surplus:
         return []
-    epochs = view.epochs(stream)
+    epochs = epochs or view.epochs(stream)
     leaving = {index.key for index in surplus}
     kept = {index.key for epoch in epochs.values() for index in epoch.indexes.values()} - leaving
     spared = {digest for epoch in epochs.values() for digest in inherited_by(epoch, NUMBERS, kept)}

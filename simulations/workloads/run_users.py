@@ -7,7 +7,8 @@ from random import Random
 
 from protocol.events import Declare
 from protocol.holds import Hold
-from protocol.retention import confirmation, deleting
+from protocol.leases.procedures import catch_up
+from protocol.retention import cleanup, confirmation, deleting
 from protocol.retention.confirmation import HoldOutcome
 from protocol.streams import holding, order, pruning
 from protocol.streams.summary import short_name
@@ -20,6 +21,7 @@ from simulations.workloads.run_attempts import WAIT_MS
 from simulations.workloads.run_leases import Tenure
 
 ACT_CHANCE = 0.3
+CLEAN_CHANCE = 0.1
 UNDELETE_CHANCE = 0.6
 UNDELETE_MS = 12 * 3_600_000  # within a day by every clock
 
@@ -39,7 +41,10 @@ class RunUsers:
     def act(self) -> bool:
         """Perhaps let a user do something on a member. Returns whether one did."""
         node = self.random.choice(self.members)
-        if self.random.random() >= ACT_CHANCE or not node.is_ready():
+        chance = self.random.random()
+        if chance >= 1 - CLEAN_CHANCE and node.is_ready() and not node.core.members.is_ephemeral(node.name):
+            run_program(node, self._clean_up(node))  # the next attempt does not wait for this
+        if chance >= ACT_CHANCE or not node.is_ready():
             return False
         view = node.core.streams
         available = list(filter(view.is_available, order.snapshots_of(view, self.rules.stream)))
@@ -107,6 +112,18 @@ class RunUsers:
         self._command = None
 
     # --- deletions ---
+
+    def _clean_up(self, node: SimNode) -> Program:
+        """Delete the run's older saves, as `spore rm --history` does."""
+        view, stream = node.core.streams, self.rules.stream
+        if not (yield from execute(node, catch_up(view, SimTimer(node), WAIT_MS))):
+            return
+        is_writing = not view.newest_durable.keys().isdisjoint(view.epochs(stream))
+        plan = cleanup.plan(view, stream, cleanup.Request(history=True), [stream] * is_writing)
+        if plan.leaving:
+            node.count_hit("run_history_deleted")
+            self.rules.gave_way.update(index.name for index in plan.leaving)
+            yield cleanup.retirements(view, plan.leaving)
 
     def _delete(self, node: SimNode, _: Record) -> None:
         """Delete the run unless `spore rm` would refuse. Full disks may purge a deleted run at once."""

@@ -292,6 +292,13 @@ class Trash:
             self._collector.erase(name, erased)
             self._delete_removed()
 
+    def empty(self, run: str) -> None:
+        """Delete a run's retired snapshots."""
+        with self._lock:
+            self.size(exact=True)
+            self._collector.empty(run)
+            self._delete_removed()
+
     def _delete_removed(self) -> bool:
         removed = self._collector.take_removed()
         for entry in removed:

@@ -25,7 +25,14 @@ def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
     reports = [run("runs", seed=seed) for seed in SEEDS]
     assert {report.reproduce: report.violations for report in reports if report.violations} == {}
     expected = {"run_succeeded", "run_ignores_checkpoint", "run_clears_directory", "run_save_torn", "run_name_reused"}
-    expected |= {"run_watch_resumed", "run_protected", "run_held", "run_rolled_back", "run_tidied"}
+    expected |= {
+        "run_watch_resumed",
+        "run_protected",
+        "run_held",
+        "run_rolled_back",
+        "run_tidied",
+        "run_history_deleted",
+    }
     assert expected - {hit for report in reports for hit, _ in report.bites} == set()
 
 

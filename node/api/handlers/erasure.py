@@ -61,12 +61,15 @@ class ErasureHandler:
         return name
 
     async def _confirm(self, node: NodeId, records: list[Record]) -> None:
-        until = time.monotonic() + CONFIRM_SECONDS
-        while records:
-            erased = {erasure.name_in(record): record.hlc for record in records[:NAMES_AT_ONCE]}
-            if (await trash.query(self.agent, node, "erased", erased))["erased"]:
-                records = records[NAMES_AT_ONCE:]
-            elif time.monotonic() > until:
-                raise QueryFailedError("it has not dropped all versions yet; a run may hold one as its input")
-            else:
-                await asyncio.sleep(POLL_SECONDS)
+        for first in range(0, len(records), NAMES_AT_ONCE):
+            erased = {erasure.name_in(record): record.hlc for record in records[first : first + NAMES_AT_ONCE]}
+            await confirm(self.agent, "erased", erased, node)
+
+
+async def confirm(agent: Agent, key: str, value: object, node: NodeId) -> None:
+    """Repeat a request to a node's trash until the node has carried it out. Raises QueryFailedError."""
+    until = time.monotonic() + CONFIRM_SECONDS
+    while not (await trash.query(agent, node, key, value))[key]:
+        if time.monotonic() > until:
+            raise QueryFailedError("it has not dropped all versions yet; a run may hold one as its input")
+        await asyncio.sleep(POLL_SECONDS)

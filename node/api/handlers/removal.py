@@ -10,9 +10,12 @@ from functools import partial
 from glob import escape
 from typing import Any
 
+from node.agent import procedures
 from node.agent.agent import Agent
-from node.agent.trash import glob_matches, is_glob
+from node.agent.trash import ask_each, glob_matches, is_glob
 from node.api import responses as r
+from node.api.cleanup_rows import describe
+from node.api.handlers.erasure import ErasureHandler, confirm
 from node.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
 from node.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
 from node.directories.marks import is_directory
@@ -25,17 +28,19 @@ from protocol.clock import age_ms
 from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
+from protocol.leases.procedures import catch_up
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
-from protocol.retention import deleting
+from protocol.retention import cleanup, deleting
 from protocol.shares.records import is_shared
 from protocol.streams import holding
 from protocol.streams.output import is_output
 from protocol.streams.pruning import delete_snapshot, is_active, retire_save
-from protocol.streams.summary import short_name
+from protocol.streams.summary import short_name, stream_of
 from protocol.streams.trash import top_of
 from protocol.values import Record, State
 from storage.blobstore.trash import TrashReason
 
+CATCH_UP_MS = 10_000  # to learn of later attempts, rollbacks and holds
 REFUSALS_MAX = 1_000  # listed in a response; one reason usually applies to all
 REMOVALS_AT_ONCE = 200  # these share one commit
 
@@ -63,6 +68,11 @@ class RemovalHandler:
     async def _rm_version(self, name: str, beginning: str) -> r.Removed:
         """Delete one version. If it was the newest, the previous version becomes the newest."""
         removed = await version_by_digest(self.agent, name, beginning)
+        if removed.kind == WATCH_KIND and is_composite(removed.name) and not is_shared(removed):
+            digest = removed.digest.hex()
+            await self.rm_run(name, history=True, version=digest)
+            current = newest_record(self.agent, name) or removed
+            return {"name": name, "state": "expired", "digest": digest, "newest": current.digest.hex(), "set_apart": []}
         if is_composite(removed.name):
             return await self._rm_snapshot(called(name), removed)
         if removed.name != name:
@@ -105,6 +115,38 @@ class RemovalHandler:
             raise ApiError(reason_of(error)) from error
         newest = (newest_record(agent, name) or index).digest.hex()
         return {"name": name, "state": "expired", "digest": index.digest.hex(), "newest": newest, "set_apart": []}
+
+    async def rm_run(self, name: str, **options: Any) -> list[r.RemovedRun]:
+        """Apply the `options` of a `cleanup.Request` to a run. Returns no row if they do not select it."""
+        agent = self.agent
+        view = agent.core.streams
+        run = stream_of(name)
+        request = cleanup.Request(**options)
+        if view.members.own.ephemeral or view.ctx.scope is not None:
+            raise ApiError("only a persistent host may clean up runs; run this there", code=Code.PERMISSION_DENIED)
+        catching_up = catch_up(view, procedures.AgentTimer(agent), CATCH_UP_MS)
+        if not (request.dry_run or await procedures.execute(agent, catching_up)):
+            message = f"too few nodes answer to know the state of {name}; start them, and try again"
+            raise ApiError(message, code=Code.PEER_UNREACHABLE)
+        if not cleanup.is_selected(view, run, request):
+            return []
+        plan = cleanup.plan(view, run, request, agent.streams.writers)
+        row = describe(run, request, plan)
+        if request.dry_run:
+            return [row]
+        if request.history:
+            await asyncio.gather(*(procedures.declare(agent, each) for each in cleanup.retirements(view, plan.leaving)))
+        elif plan.saves:
+            await self._remove(run)
+        if request.purge and plan.may_purge:
+            row["remaining"] = await (self._empty(run, plan) if request.history else ErasureHandler(agent).erase([run]))
+        return [row]
+
+    async def _empty(self, run: str, plan: cleanup.Plan) -> list[r.NameReason]:
+        """Empty a run's trash on every node. Returns the nodes that have not confirmed that."""
+        last = plan.leaving[-1].name if plan.leaving else ""
+        failed = await ask_each(self.agent, partial(confirm, self.agent, "emptied", [run, last]))
+        return [{"name": node, "why": why} for node, why in failed.items()]
 
     async def expire(self, glob: str, older_seconds: float) -> r.RemovedMany:
         """Delete the matching artifacts not written for `older_seconds`, unless they are rewritten meanwhile."""

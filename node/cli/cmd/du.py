@@ -2,25 +2,53 @@
 
 from pathlib import Path
 
+import click
+
 from node.cli.options import command, folder_argument
-from node.render.text import counted, in_bytes, plain, print_json, print_table
+from node.render.text import Fields, counted, in_bytes, plain, print_json, print_table
+
+RUN_COLUMNS = {"current": "current_bytes", "history": "history_bytes", "trash": "trash_bytes", "total": "bytes"}
 
 
 # JSON: DiskUsage
+# JSON with `--to`: BucketUsage
 @command("spore du", wide=True)
 @folder_argument
-def du(folder: Path | None, directory: Path, as_json: bool) -> None:
+@click.option("--to", metavar="URL|DIR", help="Measure the runs that `spore run --to` stored there.")
+def du(folder: Path | None, to: str | None, directory: Path, as_json: bool) -> None:
     """Show what uses this node's disk.
 
     Measures the root and the data directory by purpose, and lists the largest groups of artifacts that are stored here.
-    Works without a running agent.
+    Shows the current files, the history and the trash of each run. Works without a running agent.
     """
-    from node.workflows.disk_usage import PURPOSES, measure
+    from node.workflows.disk_usage import measure, run_rows
 
-    facts = measure(folder or directory)
+    facts: Fields
+    if to is None:
+        facts = {**measure(folder or directory)}
+    else:
+        from node.run.agent.stored_runs import stored_runs
+
+        with stored_runs(directory, to) as stored:
+            runs = run_rows(stored.usage())
+        facts = {"bytes": sum(row["bytes"] for row in runs), "runs": runs}
     if as_json:
         print_json(facts)
         return
+    if to is None:
+        _print_disk(facts)
+    else:
+        print(f"{in_bytes(facts['bytes'])} in total")
+    if facts["runs"]:
+        print()
+        cells = [[row["name"], *(in_bytes(row[key]) for key in RUN_COLUMNS.values())] for row in facts["runs"]]
+        print_table(["run", *RUN_COLUMNS], cells, right=[*RUN_COLUMNS])
+        print("`spore rm RUN --history --purge` frees a run's history and trash")
+
+
+def _print_disk(facts: Fields) -> None:
+    from node.workflows.disk_usage import PURPOSES
+
     rows = [
         (PURPOSES[row["purpose"]][0], f"{row['files']:,}", in_bytes(row["bytes"]), PURPOSES[row["purpose"]][1])
         for row in sorted(facts["purposes"], key=lambda row: -row["bytes"])

@@ -2,9 +2,11 @@
 
 import shlex
 import sys
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
@@ -37,6 +39,10 @@ from node.workflows.removal import (
 from node.workflows.resolution import MISSING, resolve
 from protocol.errors import Code
 
+if TYPE_CHECKING:
+    from protocol.retention.cleanup import Request
+
+IN_TRASH = "deleted saves take space in the trash; --purge frees it at once"
 WATCHED = "watch/"
 NOT_PURGED = (
     "Copies can remain in watched and restored directories, conflict copies, mirrors, a bucket's own versioning, and "
@@ -61,12 +67,29 @@ class _Options:
 # JSON with `GLOB`: RemovedMany
 # JSON with `--purge`: Purged
 # JSON with `--dry-run`: RemovalPreview
-@command("spore rm model/old.pth", "spore rm 'game/*' --expire 30d --dry-run", wide=True)
+# JSON with `--history`: list[RemovedRun]
+# JSON with `--finished`: list[RemovedRun]
+# JSON with `--to`: list[RemovedRun]
+@command(
+    "spore rm model/old.pth",
+    "spore rm 'game/*' --expire 30d --dry-run",
+    "spore rm run7 --history",
+    "spore rm 'sweep-*' --finished --older-than 30d",
+    wide=True,
+)
 @click.argument("name")
 @click.option(
-    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
+    "--expire",
+    "--older-than",
+    metavar="AGE",
+    type=SECONDS,
+    default=None,
+    help="Delete the matches of NAME that are older than AGE.",
 )
 @click.option("--version", metavar="V", default="", help="Delete only this version, as listed by `spore versions`.")
+@click.option("--history", is_flag=True, help="Delete only the older saves of the runs that match NAME.")
+@click.option("--finished", is_flag=True, help="Select the finished runs that match NAME.")
+@click.option("--to", metavar="URL|DIR", help="Delete runs that `spore run --to` stored there.")
 @click.option("--purge", "purges", is_flag=True, help="Also erase it from the trash and the backups. There is no undo.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not prompt. Scripts need this to delete a whole kind.")
@@ -74,6 +97,9 @@ def rm(
     name: str,
     expire: float | None,
     version: str,
+    history: bool,
+    finished: bool,
+    to: str | None,
     purges: bool,
     dry_run: bool,
     yes: bool,
@@ -85,13 +111,22 @@ def rm(
     NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
     version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours, except a multi-host
     checkpoint that is deleted without its run. For a local path or the end of a name, the command shows the full name
-    and asks first. --purge also accepts a name that is deleted already, and exits 1 if copies may remain.
+    and asks first. --purge also accepts a name that is deleted already, and exits 1 if copies may remain. With
+    --history, it empties the run's trash, and a cluster's backups keep their grace period.
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
-    if purges and (version or expire is not None):
+    if purges and (version or (expire is not None and not finished)):
         raise CommandError("--purge erases whole names and cannot be combined with --version or --expire", EXIT_USAGE)
     options = _Options(dry_run, yes, as_json)
+    if history or finished or to is not None or "/" in version:  # only the id of a run's snapshot has a slash
+        from protocol.retention.cleanup import Request
+
+        if expire is not None and not finished:
+            raise CommandError("only finished runs are selected by age; add --finished", EXIT_USAGE)
+        request = Request(history or version != "", version.lower(), finished, expire or 0.0, purges, dry_run)
+        _remove_runs(directory, to, name, request, options)
+        return
     with Client(directory) as client:
         if purges:
             _purge(client, name, options)
@@ -106,6 +141,43 @@ def rm(
             if error.code not in MISSING or not (dry_run or isinstance(error, AgentResponseError)):
                 raise
             remove(_meant(directory, name, error, options), options)
+
+
+def _remove_runs(directory: Path, to: str | None, pattern: str, request: "Request", options: _Options) -> None:
+    """Apply a request to the runs that match a pattern. After a prompt, only the runs that it has shown are changed."""
+    from node.run.agent.stored_runs import stored_runs
+    from node.workflows.run_removal import ClusterRuns, matching, remove_each
+
+    with closing(ClusterRuns(directory, request.purge)) if to is None else stored_runs(directory, to) as runs:
+        names = matching(runs.names, pattern)
+        if not (options.dry_run or options.yes):
+            if not options.asks:
+                raise CommandError(
+                    "this deletes saves; add --yes, or --dry-run to list them", code=Code.INVALID_REQUEST
+                )
+            preview = replace(request, dry_run=True)
+            rows = remove_each(runs.remove, names, preview)
+            _ask(f"{_runs_text(rows, preview)}\nGo on? [y/N] ")
+            names = [row["name"] for row in rows]
+        rows = remove_each(runs.remove, names, request)
+    print_json(rows) if options.as_json else print(_runs_text(rows, request))
+    for row in rows:
+        if row["remaining"]:
+            code = row_code(row["remaining"][0], Code.CONFLICT)
+            raise CommandError(f"{row['name']} was not cleaned up completely", code=code)
+
+
+def _runs_text(rows: list[Fields], request: "Request") -> str:
+    verb = "would delete" if request.dry_run else "deleted"
+    noun = "older snapshot" if request.history else "snapshot"
+    lines = []
+    for row in rows:
+        lines += [f"{row['name']}: {verb} {counted(len(row['snapshots']), noun)}"]
+        lines += [f"  {snapshot}  {checkpoint}" for snapshot, checkpoint in row["snapshots"].items()]
+        lines += [f"  {snapshot}  stays: {why}" for snapshot, why in row["kept"].items()]
+        lines += [f"  {each['name']} remains: {each['why']}" for each in row["remaining"]]
+    note = "--purge includes the trash, and cannot be undone" if request.purge else IN_TRASH
+    return "\n".join(map(plain, [*lines, note])) if rows else "these options select no run; nothing was deleted"
 
 
 def _purge(client: Client, pattern: str, options: _Options) -> None:

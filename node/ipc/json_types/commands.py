@@ -72,11 +72,25 @@ class FileSystemUsage(TypedDict):
     available_bytes: int
 
 
+class RunUsage(TypedDict):
+    name: str
+    bytes: int  # the sum of the next three; content that runs share counts for one of them
+    current_bytes: int
+    history_bytes: int
+    trash_bytes: int
+
+
+class BucketUsage(TypedDict):
+    bytes: int
+    runs: list[RunUsage]
+
+
 class DiskUsage(TypedDict):
     root: str
     bytes: int
     purposes: list[PurposeUsage]
     largest: list[PrefixUsage]
+    runs: list[RunUsage]  # with watched directories; the largest first
     disk: FileSystemUsage
     unreadable: int  # the number of paths that were skipped
 

@@ -68,7 +68,7 @@ def node_for_run(
     changes_run = holds or rolls_back
     run = name if changes_run else name.partition(runs.DIRECTORY)[0]  # a further directory can only be read
     runs.require_run_name(run)
-    with _bucket_at(url, data) as location, ExitStack() as stack:
+    with bucket_at(url, data) as location, ExitStack() as stack:
         lease = BucketLease(location, run, say)
         with suppress(DamagedLeaseError):  # a change reads it again
             lease.read()  # fail now if the bucket or the credentials are wrong
@@ -121,7 +121,7 @@ def runs_in(data: Path, url: str, name: str | None, rows_of: RowsOf) -> list[dic
 
     No cluster knows these runs. Their leases give the states, and a temporary node reads the rest from the bucket.
     """
-    with _bucket_at(url, data) as location:
+    with bucket_at(url, data) as location:
         names = run_names(location) if name is None else [runs.require_run_name(name)]
         lease_fields = {run: _lease_fields(location, run) for run in names}
         rows = []
@@ -161,7 +161,7 @@ def print_log_in(data: Path, url: str, run: str, host: int, lines: int, follow: 
 
     `spore logs --to` may run on a machine without an agent, so a temporary node reads the bucket.
     """
-    with _bucket_at(url, data) as location:
+    with bucket_at(url, data) as location:
         if not _lease_fields(location, runs.require_run_name(run)):
             raise _no_such_run_error(url, run)
         with _temporary_node(data, location, run) as directory:
@@ -210,7 +210,7 @@ def node_following(
                 except SporeError as error:
                     say(f"{run} cannot be read: {error}")
 
-    with _bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
+    with bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
         run_names(location)  # fail now if the bucket or the credentials are wrong
         prefix = location.key(LEASES)
         with _temporary_node(data, location, "follow") as directory:
@@ -223,7 +223,7 @@ def _no_such_run_error(url: str, name: str) -> CommandError:
 
 
 @contextmanager
-def _bucket_at(url: str, data: Path) -> Iterator[Location]:
+def bucket_at(url: str, data: Path) -> Iterator[Location]:
     """Parse a bucket's URL, and turn the block's BucketError into a CommandError."""
     with usage_errors(ValueError):
         location = location_of(url, data)

@@ -246,7 +246,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         # The end-to-end tests of watched directories, runs, shares, the configuration and tokens send these.
         handlers = ("alerts", "watch", "history", "runs", "inputs", "output", "shares", "held", "config", "tokens")
         elsewhere |= {name for name, route in ROUTES.items() if route.handler in handlers}
-        elsewhere |= {"retired", "erase"}
+        elsewhere |= {"retired", "erase", "rm_run"}
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
     run(tmp_path, body)

@@ -1,0 +1,153 @@
+"""`--to` of `du` and `rm`: measures and deletes the runs in a bucket, without an agent."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.api.cleanup_rows import describe
+from node.backup.streams.archive import StreamArchive
+from node.backup.streams.layout import PARTS, folder_of
+from node.backup.streams.targets import BucketTarget
+from node.ipc.errors import CommandError
+from node.objectstore.locations import Location
+from node.objectstore.opening import open_bucket
+from node.run.agent.bucket import BucketLease, run_names
+from node.run.agent.bucket_access import bucket_at
+from node.run.logs import print_note
+from node.workflows.offline_views import records_view
+from protocol.clock import COUNTER_BITS
+from protocol.errors import Code, Reason
+from protocol.names import called
+from protocol.retention import cleanup, deleting, usage
+from protocol.retention.backup_retention import surplus_parts
+from protocol.run_states import FINISHED, RUNNING, STOPPED
+from protocol.streams.summary import stream_of
+from protocol.streams.trash import deleted_stream, top_of
+from protocol.streams.view import StreamView
+from protocol.values import NO_DIGEST, Digest, Record
+
+if TYPE_CHECKING:
+    from node.api.responses import RemovedRun
+
+NOT_DELETED = Reason(Code.CONFLICT, "a hold, a damaged object or a slow bucket has kept it; run the command again")
+
+
+@contextmanager
+def stored_runs(data: Path, url: str) -> Iterator[StoredRuns]:
+    """Open a bucket. Raises CommandError, also for the block's BucketError."""
+    with bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
+        yield StoredRuns(location, BucketTarget(bucket))
+
+
+class StoredRuns:
+    """The runs that `spore run --to` has stored in one bucket. Methods raise BucketError."""
+
+    def __init__(self, location: Location, target: BucketTarget) -> None:
+        self._location = location
+        self._target = target
+        self.names = run_names(location)
+
+    def _archives(self, run: str) -> list[StreamArchive]:
+        """Survey a run's streams. Other runs' folders may begin alike, so the documents decide whose a folder is."""
+        own = folder_of(run)
+        below = self._target.objects(own.rpartition("-")[0] + "_")
+        folders = {"/".join(info.key.split("/")[:3]) + "/" for info in below}
+        archives = []
+        for folder in (*folders, own):  # its own is last, so that an interrupted deletion can be repeated
+            archive = StreamArchive(self._target, folder)
+            snapshots = archive.survey().snapshots.values()
+            if folder == own or any(top_of(called(each.index.name)) == run for each in snapshots):
+                archives += [archive]
+        return archives
+
+    def usage(self) -> dict[str, Counter[str]]:
+        """Return each run's bytes by use. Unfinished uploads count as history, and control records not at all."""
+        claims = []
+        sizes = {}
+        for run in map(stream_of, self.names):
+            archives = self._archives(run)
+            view = _view_of(archives)
+            current = usage.current_records(view, run)
+            for archive in archives:
+                uses = defaultdict(list)
+                for document in archive.inventory.backup.documents:
+                    use = usage.CURRENT if document.index in current else usage.HISTORY
+                    for key in (document.key, *document.objects):
+                        uses[key] += [usage.TRASH if document.is_removed else use]
+                for key, info in archive.inventory.objects.items():
+                    other = [usage.HISTORY] if key.startswith(PARTS) else []
+                    claims += [(use, run, info.key) for use in uses[key] or other]
+                    sizes[info.key] = info.size
+        return usage.divide(claims, sizes)
+
+    def remove(self, name: str, request: cleanup.Request) -> list[RemovedRun]:
+        """Apply a request to a run, and return no row if it does not select that run. Raises CommandError."""
+        run = stream_of(name)
+        lease = BucketLease(self._location, name, print_note)
+        state = lease.run_fields().get("state")
+        archives = self._archives(run)
+        view = _view_of(archives)
+        # The lease object may know of a later attempt than the records do. A deleted run's says "stopped".
+        is_unfinished = state != (FINISHED if view.snapshots(run) else STOPPED) or not archives[-1].inventory.snapshots
+        if (request.finished and is_unfinished) or not cleanup.is_selected(view, run, request):
+            return []
+        if state == RUNNING:
+            raise CommandError(f"the run {name} is live; stop it first", code=Code.CONFLICT)
+        if request.history and any(each.inventory.unreadable for each in archives):
+            raise CommandError(f"a snapshot of {name} cannot be read, so its history stays", code=Code.DATA_DAMAGED)
+        plan = cleanup.plan(view, run, request)
+        row = describe(run, request, plan)
+        if request.dry_run or (plan.kept and not request.history):
+            return [row]
+        indexes = [each.index for archive in archives for each in archive.inventory.snapshots.values()]
+        # No attempt may continue a run while its current snapshot is being deleted.
+        with nullcontext() if request.history else lease.held_for_rollback():
+            if request.finished and lease.state != state:
+                raise CommandError(f"the run {name} has been started again", code=Code.CONFLICT)
+            for archive in archives:
+                if not _prune(archive, view, plan, request):
+                    row["remaining"] += [{"name": archive.folder, "why": NOT_DELETED}]
+            if request.purge and not (request.history or row["remaining"]):
+                _record_deletion(run, archives, indexes)
+        return [row]
+
+
+def _record_deletion(run: str, archives: list[StreamArchive], indexes: list[Record]) -> None:
+    """Tell the machines that still have a purged run's records, so that they start a new run under its name."""
+    view = records_view(indexes, ())
+    by_folder = {archive.folder: archive for archive in archives}
+    for event in deleting.delete(view, run, view.names(run)):
+        stamp = view.ctx.now_ms << COUNTER_BITS
+        record = Record(event.name, stamp, indexes[0].origin, NO_DIGEST, NO_DIGEST, 0, meta=event.meta)
+        by_folder[folder_of(deleted_stream(event.name))].add_controls([record])
+
+
+def _view_of(archives: list[StreamArchive]) -> StreamView:
+    """Return what a node would know that has adopted these streams."""
+    records: set[Record] = {record for archive in archives for record in archive.inventory.controls.values()}
+    stored: set[Digest] = set()
+    for archive in archives:
+        for key, snapshot in archive.inventory.snapshots.items():
+            if not archive.inventory.is_removed(key):
+                records |= {*snapshot.records, *snapshot.ancestry}
+                stored |= {record.digest for record in snapshot.records if key in archive.inventory.verified}
+    return records_view(records, stored)
+
+
+def _prune(archive: StreamArchive, view: StreamView, plan: cleanup.Plan, request: cleanup.Request) -> bool:
+    """Mark a plan's snapshots as retired, or delete them with the retired ones. Returns whether that has succeeded."""
+    backup = archive.inventory.backup
+    documents = cleanup.surplus_documents(view, backup, plan)
+    archive.add_controls(cleanup.ended_protections(backup, plan))
+    if not (request.purge and plan.may_purge):
+        archive.prune((), (), documents)
+        return all(map(archive.survey().is_removed, documents))
+    unfinished = () if request.history else archive.inventory.objects  # without the lease, an upload may be running
+    parts = surplus_parts({}, backup, documents, unfinished, time.time())
+    archive.prune(documents, parts)
+    return archive.survey().objects.keys().isdisjoint([*documents, *parts, *archive.inventory.unreadable])

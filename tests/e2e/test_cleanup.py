@@ -1,0 +1,107 @@
+"""`spore du` and `spore rm` show and free the space of runs, in a cluster and in a bucket."""
+
+import json
+import shutil
+import sys
+
+import pytest
+
+from tests.e2e.test_run_history import step_in
+from tests.e2e.test_shares import job, saves
+from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.rented import Machine
+from tests.support.trees import write
+
+pytestmark = pytest.mark.system
+SAVE_BYTES = 1_000_000
+TRAINER = f"""
+import os, sys, zipfile
+from pathlib import Path
+from node.ipc.client import Client
+node = next(Path(os.environ["SPORE_DIR"]).glob("**/manifest.db")).parent
+for step in "1234":
+    with zipfile.ZipFile(Path(sys.argv[1], "ckpt.pt"), "w") as file:
+        file.writestr("step", step)
+        file.writestr("weights", os.urandom({SAVE_BYTES}))
+    with Client(node) as client:
+        assert client.ask("snapshot", name="solo", timeout_seconds=120)["durable"]
+"""
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with running({"a": {}, "b": {}, "c": {}}, min_copies=1) as cluster:
+        yield cluster
+
+
+def train(machine, *options):
+    assert machine.run("solo", [sys.executable, "-c", TRAINER, machine.outputs], "--keep-last=9", *options) == 0
+
+
+def clean_up(spore, target):
+    """Free a finished run's space step by step."""
+
+    def stored():
+        rows = [row for row in spore("du")["runs"] if row["name"] == "solo"]
+        return [sum(row[f"{use}_bytes"] for row in rows) // SAVE_BYTES for use in ("current", "history", "trash")]
+
+    (preview,) = spore("rm", "solo", "--history", "--dry-run")
+    assert stored() == [1, 3, 0]
+    held = min(snapshot for snapshot, checkpoint in preview["snapshots"].items() if checkpoint)
+    spore("restore", "solo", "--hold", "paper", "--snapshot", held)
+    assert list(spore("rm", "s*", "--finished", "--purge", "--yes")[0]["kept"]) == [held]
+    spore("rm", "solo", "--history", "--yes")
+    Machine.until(lambda: stored() == [1, 1, 2], "two saves are in the trash")
+    spore("restore", "solo", "--release", "paper")
+    spore("rm", "solo", "--history", "--purge", "--yes")
+    assert stored() == [1, 0, 0]
+    assert spore("rm", "s*", "--finished", "--older-than", "30d", "--yes") == []
+    spore("restore", "solo", str(target))
+    assert step_in(target) == 4
+    spore("rm", "s*", "--finished", "--yes")
+    assert stored() == [0, 0, 1]
+    spore("rm", "s*", "--finished", "--purge", "--yes")
+    Machine.until(lambda: stored() == [0, 0, 0], "the run takes no space")
+
+
+def test_home_frees_the_space_of_a_guest_that_is_gone(tmp_path):
+    with running({"home": {}}) as home:
+
+        def spore(*words):
+            return json.loads(home.spore("home", *words, "--json").stdout)
+
+        with Machine(tmp_path / "rented") as machine:
+            train(machine.join(spore("token", "--guest", "--write", "solo/*")["token"], "gpu"))
+        clean_up(spore, tmp_path / "look")
+
+
+def test_another_machine_frees_the_space_in_a_bucket(store, tmp_path):
+    url = f"{store.new_bucket()}/runs"
+    with Machine(tmp_path / "rented", store.env) as machine, Machine(tmp_path / "laptop", store.env) as laptop:
+        train(machine, "--to", url)
+
+        def spore(*words):
+            before = len(laptop.said())
+            assert laptop.spore(*words, "--json", "--to", url) == 0, laptop.said()
+            return json.loads(laptop.said()[before:])
+
+        assert laptop.spore("rm", "solo", "--history", "--to", url) != 0, "a script needs --yes"
+        clean_up(spore, tmp_path / "look")
+        shutil.rmtree(machine.outputs)
+        assert machine.run("solo", ["sh", "-c", "exit 7"], "--to", url) == 7, "the name is free again"
+
+
+@pytest.mark.soak
+def test_the_older_saves_of_two_hosts_are_purged_on_another_node(fleet, tmp_path):
+    for host, (node, name) in enumerate({"a": "job", "b": "job/host-1"}.items()):
+        write(tmp_path / node / "train.log", name)
+        fleet.ask(node, "watch", path=str(tmp_path / node), name=name, job=job(host), series="job")
+    for step in (1, 2):
+        for host, node in enumerate("ab"):
+            write(tmp_path / node / f"step-{step}/model-rank{host}.bin", f"{node}{step}")
+            fleet.ask(node, "snapshot", name=str(tmp_path / node), ended=True, timeout_seconds=GENEROUS_SECONDS)
+    saves(fleet, "a", "watch/job", ("step-2", True), ("step-1", True))
+    fleet.spore("a", "rm", "job", "--history", "--purge", "--yes")
+    saves(fleet, "c", "watch/job", ("step-2", True))
+    assert fleet.ask("c", "retired", name="job")["snapshots"] == []
