@@ -10,6 +10,9 @@ tests:
       - {series: 'spore_not_running{node="works"}', values: "0x10 1x600"}
       - {series: 'spore_at_risk_oldest_seconds{node="stuck"}', values: "0+60x610"}
       - {series: 'spore_at_risk_bytes{node="slow"}', values: "0+100000000x610"}
+      - {series: 'spore_only_copy{node="stuck"}', values: "0x610"}
+      - {series: 'spore_only_copy{node="home"}', values: "1x610"}
+      - {series: 'spore_at_risk_oldest_seconds{node="home"}', values: "0+60x610"}
       - {series: 'spore_members_alive{node="alone"}', values: "5x10 1x600"}
       - {series: 'spore_members_known{node="alone"}', values: "5x610"}
       - {series: 'spore_session_received_bytes{node="deaf"}', values: "0+900x100 90000x510"}

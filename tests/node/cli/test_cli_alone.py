@@ -113,3 +113,14 @@ def test_the_help_lists_each_command_once_without_truncation(monkeypatch: pytest
     lines = [line for line in groups if line.startswith(" ")]
     assert [line.split()[0] for line in lines] == list(command.commands)
     assert [line for line in lines if len(line) > 80 or line.endswith("...")] == []
+
+
+@pytest.mark.parametrize(("unsent", "why", "is_well"), [(0, "", True), (1, "", False), (0, "access denied", False)])
+def test_a_single_node_is_well_once_its_bucket_has_its_data(unsent: int, why: str, is_well: bool) -> None:
+    change = {
+        "members": {"alive": 1, "suspect": 0, "down": 0},
+        "at_risk": {"artifacts": 1, "bytes": 1},
+        "survival": {"lost_artifacts": unsent},
+        "external": [{"url": "s3://runs", "last": None, "why": why}],
+    }
+    assert summary.summarize(WELL | change)[0].startswith("all is well") is is_well

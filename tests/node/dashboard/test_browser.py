@@ -281,3 +281,14 @@ def test_nothing_is_shown_without_a_token_and_cross_site_requests_fail(chrome: B
         heard = lambda: {each["statusCode"] for each in tab.events("Network.responseReceivedExtraInfo")}  # noqa: E731
         fleet.until(lambda: 403 in heard(), "the agent refuses", GENEROUS_SECONDS)
     assert not fleet.ask("a", "status")["draining"]
+
+
+def test_a_lone_home_shows_its_only_copy_and_no_waiting_transfer(chrome: Browser, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("pass")
+    with running({"home": {}}) as home:
+        home.spore("home", "watch", str(tmp_path), "--name", "code")
+        with chrome.tab(home.ask("home", "page")["url"]) as tab:
+            tab.says("#verdict", "home has the only copy")
+            tab.says("#watches", "0 remote")
+            tab.says("#moving", "No transfers are active")
+            assert (tab.text("#alarms"), "at risk" in tab.text("#fleet"), tab.faults()) == ("", False, [])

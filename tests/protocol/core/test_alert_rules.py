@@ -15,6 +15,7 @@ from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
 from protocol.runs.health import Attempt, Protection, RunHealth
 from protocol.scope import Access, GuestScope
 from protocol.streams.lease_record import LEASES, Lease
+from tests.protocol.core.test_guests import visit
 from tests.support.cores import NOW, Bench, record
 
 
@@ -168,3 +169,9 @@ def test_a_lag_is_reported_only_if_it_is_unexpected_and_the_cluster_can_have_the
     assert not is_reported("bc", 61, interval_seconds=60)
     assert not is_reported("b", 61)
     assert not is_reported("", 61)
+
+
+def test_a_lone_home_sends_the_alerts_of_its_guests() -> None:
+    node = Lone(runs=[health(INTERRUPTED, node="gpu1")])
+    visit(node.bench, "gpu1")
+    assert node.sends() == [(Event.RUN_MACHINE_LOST, False)]
