@@ -68,9 +68,7 @@ def loss(total: dict[str, int], status: dict[str, Any]) -> str:
     """Describe all that would be lost with a node. `total` is its under-replicated data."""
     survival = status.get("survival", {})
     if status.get("only_copy"):
-        return (
-            f"every run and file: {counted(survival['lost_artifacts'], 'artifact')}, {in_bytes(survival['lost_bytes'])}"
-        )
+        return f"every run and file: {in_bytes(survival['lost_bytes'])}, including history and deleted runs"
     changes = undurable_changes(status)
     artifacts = _lost_artifacts(total, survival)
     if changes and survival.get("lost_artifacts", total["artifacts"]):
