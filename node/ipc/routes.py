@@ -274,6 +274,7 @@ ROUTES: Mapping[str, Route] = {
         "removal",
         {
             "artifacts": Argument(list),  # lists of `name`, `digest` and `folder`, as `matching` returned them
+            "inputs": _FLAG,  # also the watched directories that runs hold as inputs
         },
         owners_only=True,
     ),

@@ -86,6 +86,7 @@ def _warnings(directory: Path, name: str, root: str) -> Iterator[str]:
     option = "" if is_usual else f" --dir {shlex.quote(str(directory))}"
     for command in (f"unwatch {watch}", f"rm watch/{watch} --purge --yes", f"watch {folder} --name {watch}"):
         yield f"  spore {command}{option}"
+    yield "unfinished runs then need --newest-inputs; replace the secrets that a guest has had"
 
 
 def _search_directory(root: str, found: set[str]) -> bool:

@@ -9,6 +9,7 @@ import sys
 import tempfile
 from importlib.metadata import distribution
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from node.enrollment.installer import BUNDLES
@@ -37,7 +38,7 @@ def build_bundle(directory: Path, machine: str) -> None:
 def _source(work: str) -> Path:
     """Return the checkout that the installer has recorded (PEP 610), or a clone of the recorded commit."""
     recorded = distribution("spore-agent").read_text("direct_url.json")
-    origin = json.loads(recorded) if recorded else {"url": Path(__file__).parents[2].as_uri()}
+    origin: dict[str, Any] = json.loads(recorded) if recorded else {"url": Path(__file__).parents[2].as_uri()}
     if "vcs_info" in origin:
         source = Path(work, "source")
         _run("git", "clone", "--quiet", "--no-checkout", "--", origin["url"], source)

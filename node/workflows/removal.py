@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from glob import escape
 
 from node.ipc.address import LINE_BYTES_MAX
@@ -42,11 +43,11 @@ def select_version(client: Client, name: str, version: str) -> Fields:
     return {**rows[0], "folder": False}
 
 
-def remove_listed(client: Client, selected: list[Fields]) -> Fields:
+def remove_listed(client: Client, selected: list[Fields], **options: bool) -> Fields:
     """Delete exactly the listed versions: a name that was written after the listing is kept."""
     total: Fields = {"removed": 0, "refused": []}
     for page in _pages(selected):
-        facts = client.ask("rm_listed", artifacts=page)
+        facts = client.ask("rm_listed", artifacts=page, **options)
         total["removed"] += facts["removed"]
         total["refused"] += facts["refused"]
     return total
@@ -69,6 +70,9 @@ def select_purged(client: Client, pattern: str) -> tuple[list[Fields], list[str]
 def purge(client: Client, live: list[Fields], names: list[str]) -> Fields:
     """Delete and erase the result of `select_purged`, and return it as `Purged`."""
     facts = remove_listed(client, live)
+    if facts["refused"] and len(names) == 1 and names[0].startswith("watch/"):
+        with suppress(AgentResponseError):  # an older agent refuses the argument
+            facts = remove_listed(client, live, inputs=True)
     refused = {row["name"] for row in facts["refused"]}
     purged = [name for name in names if name not in refused]
     remaining: Fields = {}

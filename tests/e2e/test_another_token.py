@@ -147,11 +147,19 @@ def test_another_cluster_gets_a_second_node(home: LocalFleet, gpu: Machine) -> N
     assert gpu.spore("safe", "--deadline", "1") == 1, gpu.said()
 
 
-def test_secrets_are_named_in_both_orders_until_the_advice_is_followed(home: LocalFleet, tmp_path: Path) -> None:
+def stored_secrets(home: LocalFleet) -> bytes:
+    return subprocess.run(
+        ["grep", "-rl", "content of prod", home.nodes["home"].root], capture_output=True, check=False
+    ).stdout
+
+
+def test_secrets_are_named_in_both_orders_until_the_advice_is_followed(
+    home: LocalFleet, gpu: Machine, tmp_path: Path
+) -> None:
     project = tmp_path / "my project"
     (project / "conf").mkdir(parents=True)
     for name in ("prod.env", "conf/a [1].key", "public.key", "tracked.key", "tokenizer.json", ".env"):
-        (project / name).write_text("made up")
+        (project / name).write_text(f"content of {name}")
     (project / ".gitignore").write_text("*.key\n!public.key\n*.json\n")
     subprocess.run(
         "git init -q; git add -f tracked.key; echo '*.env' >.git/info/exclude", shell=True, cwd=project, check=True
@@ -165,13 +173,18 @@ def test_secrets_are_named_in_both_orders_until_the_advice_is_followed(home: Loc
     said = home.spore("home", *watch).stderr
     assert named in said
 
-    exclude, *commands = said.splitlines()[2:]
+    word, copy = token(home, "a-*", "code"), gpu.disk / "code"
+    gpu.join(word, "gpu")
+    assert paste(gpu, word, "a-1", "--input", f"code={copy}", first="exit 3").wait() == 3, gpu.said()
+
+    assert stored_secrets(home)
+    exclude, *commands = said.splitlines()[2:-1]
     subprocess.run(exclude, shell=True, check=True)
     for command in commands:
         done = spore(*shlex.split(command)[1:])
         assert (done.returncode, done.stderr) == (0, "")
     home.until(lambda: home.ask("home", "watches")[0]["snapshot"], "there is a new snapshot")
     assert home.spore("home", *invite).stderr == ""
-    home.spore("home", "restore", "code", str(tmp_path / "copy"))
-    assert {path.name for path in (tmp_path / "copy").rglob("*.key")} == {"public.key", "tracked.key"}
-    assert not (tmp_path / "copy/prod.env").exists()
+    home.until(lambda: not stored_secrets(home), "home has erased the secret")
+    assert paste(gpu, word, "a-1", "--input", f"code={copy}", "--newest-inputs").wait() == 0, gpu.said()
+    assert {path.name for path in copy.rglob("*.key")} == {"public.key", "tracked.key"}

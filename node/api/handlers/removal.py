@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from glob import escape
 from typing import Any
@@ -28,6 +28,7 @@ from protocol.clock import age_ms
 from protocol.composites import position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
+from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
 from protocol.retention import cleanup, deleting
@@ -50,6 +51,7 @@ class RemovalHandler:
     """Handles the requests that delete artifacts and preview what a deletion would match."""
 
     agent: Agent
+    ends_inputs: bool = False  # a purge must erase a leaked secret even from the input of an unfinished run
 
     async def rm(self, name: str, version: str) -> r.Removed:
         names = record_names(self.agent.manifest, name)
@@ -156,7 +158,7 @@ class RemovalHandler:
         kept = [row["name"] for row in rows if row["match"] == "newest"]
         return {**facts, "kept": kept[:REFUSALS_MAX]} if kept else facts
 
-    async def rm_listed(self, artifacts: list[Any]) -> r.RemovedMany:
+    async def rm_listed(self, artifacts: list[Any], inputs: bool = False) -> r.RemovedMany:
         listed = []
         for artifact in artifacts:
             match artifact:
@@ -164,7 +166,7 @@ class RemovalHandler:
                     listed.append((folder_name(name) if folder else name, digest))
                 case _:
                     raise ApiError("rm_listed: each artifact must be a list of name, digest and folder", EXIT_USAGE)
-        return await self._remove_all(listed)
+        return await replace(self, ends_inputs=inputs)._remove_all(listed)
 
     async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[r.MatchRow]:
         if older_seconds is not None:
@@ -258,6 +260,9 @@ class RemovalHandler:
         try:
             if has_parts:
                 await self.agent.streams.delete(stream, below)
+            if self.ends_inputs:  # after the deletion, or members would place the holds again
+                holds = self.agent.core.streams.retirements.holds(stream)
+                await ask_all(self.agent, [holding.released(hold) for hold in holds if hold.label == INPUT_LABEL])
         except StreamError as error:
             raise ApiError(reason_of(error)) from error
 
@@ -274,6 +279,8 @@ class RemovalHandler:
         """Raise ApiError if a user holds a snapshot of a stream, or the given one."""
         view = self.agent.core.streams
         for hold in view.retirements.holds(stream, epoch):
+            if self.ends_inputs and hold.label == INPUT_LABEL:
+                continue
             index = view.at(stream, hold.position) if hold.label and not hold.released else None
             if index is not None and not view.trash.hides(index) and number in (None, hold.position.number):
                 run = short_name(top_of(stream) if hold.needs is None else stream)

@@ -192,7 +192,7 @@ def _purge(client: Client, pattern: str, options: _Options) -> None:
     elif not options.yes:
         raise CommandError("--purge cannot be undone; add --yes", code=Code.INVALID_REQUEST)
     facts = purge(client, live, names)
-    print_result(facts, options.as_json, f"{counted(len(facts['purged']), 'name')} purged\n{NOT_PURGED}")
+    print_result(facts, options.as_json, f"{counted(len(facts['purged']), 'name')} purged. {NOT_PURGED}")
     problems = [f"{row['name']} was not deleted: {row['why']}" for row in facts["refused"]]
     problems += [f"{row['name']} may still have copies: {row['why']}" for row in facts["remaining"]]
     for problem in problems:

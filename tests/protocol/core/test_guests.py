@@ -107,6 +107,14 @@ def test_the_guests_of_a_token_share_a_quota_that_counts_stored_and_offered_byte
     assert verdict(alpha, sized(6, "gpu2", 5 * MB)) == ""
 
 
+def test_the_patterns_kept_from_an_earlier_token_count_against_the_quota() -> None:
+    alpha = Bench().boot().connect("beta")
+    alpha.told("beta", member("gpu1", role="guest:aa"), sized(1, "gpu1", 6 * MB))
+    visit(alpha, "gpu2", replace(SCOPE, write=("*/elsewhere/*",)))
+    visit(alpha, "gpu1")
+    assert "quota" in verdict(alpha, sized(2, "gpu1", 6 * MB))
+
+
 def test_a_small_scope_is_listed_in_one_round_trip_however_many_prefixes_it_has() -> None:
     names = ("model/1", "file/run7/2", "npz/run7/3")
     wanted = {record(name, number) for number, name in enumerate(names, 1)}
