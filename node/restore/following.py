@@ -51,6 +51,7 @@ class Follower:
     top: Path
     restore: Callable[[str, Path], Restored]
     report: Callable[[Restored, Path], None]
+    say: Callable[[str], None]
     warn: Callable[[str], None]
     _copies: dict[str, _Copy] = field(default_factory=lambda: defaultdict(_Copy))
 
@@ -64,7 +65,7 @@ class Follower:
             except _RefusedError:
                 raise
             except SporeError as error:
-                self.warn(f"{error}; --follow keeps trying")
+                self.say(f"{error}; --follow keeps trying")
             time.sleep(pause)
 
     def poll(self) -> float:
@@ -80,7 +81,7 @@ class Follower:
                     versions[row["name"]] = (row["snapshot"], usable)
         now = time.monotonic()
         if not (versions or self._copies):
-            self.warn(f"there is no snapshot of {self.pattern} yet; waiting for one")
+            self.say(f"there is no snapshot of {self.pattern} yet; waiting for one")
         for name, version in versions.items():
             copy = self._copies[name]
             if version != copy.version:

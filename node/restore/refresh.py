@@ -1,7 +1,7 @@
 """Lets `spore restore` replace the files that an earlier one wrote, so that only the user's data is set aside.
 
 A record outside the destination lists those files. A file is deleted only after its content has been compared with the
-record, so a lost or outdated record only sets more files aside. `spore run` neither reads nor writes the record.
+record, so a lost or outdated record only sets more files aside. `spore run` uses it only for its inputs.
 """
 
 from __future__ import annotations

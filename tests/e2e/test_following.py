@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -43,9 +43,11 @@ while True:
 
 
 @contextmanager
-def following(data: Path, *words: object, stop: int = signal.SIGTERM) -> Iterator[None]:
+def following(data: Path, *words: object, stop: int = signal.SIGTERM, notes: TextIO | None = None) -> Iterator[None]:
     command = [*SPORE, "restore", "--follow", "--dir", str(data), *map(str, words)]
-    process = LocalFleet.popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=sys.stdout, stderr=sys.stderr)
+    process = LocalFleet.popen(
+        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=sys.stdout, stderr=notes or sys.stderr
+    )
     try:
         yield
     finally:
@@ -148,8 +150,9 @@ def test_a_copy_outlasts_a_restart_of_the_agent_and_the_deletion_of_its_run(tmp_
 
 def test_runs_are_followed_without_a_cluster(tmp_path: Path) -> None:
     volume = tmp_path / "volume"
-    volume.mkdir()
-    with following(tmp_path / "data", "exp-*", tmp_path / "copy", "--to", volume):
+    said = tmp_path / "said"
+    with said.open("w") as notes, following(tmp_path / "data", "exp-*", tmp_path / "copy", "--to", volume, notes=notes):
+        Machine.until(lambda: "waiting" in said.read_text(), "it waits for the first run")
         for log in ("1", "12"):
             with Machine(tmp_path / "gpu") as machine:
                 save(machine, "exp-1", log[-1], "--to", volume)

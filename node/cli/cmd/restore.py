@@ -267,12 +267,14 @@ def _follow(
     from node.restore.selection import Selection
     from node.run.agent.bucket_access import node_following
     from node.run.hosts.restored_saves import RunSaves
+    from node.run.logs import print_note
     from protocol.streams.summary import short_name
 
     pattern = short_name(name)
     if path is None and is_glob(pattern):
         raise CommandError("name the PATH that gets a subdirectory for each match", EXIT_USAGE)
     selection = Selection(only) if only else None
+    say = lru_cache(WARNINGS_MAX)(print_note)
     warn = lru_cache(WARNINGS_MAX)(_warn)
 
     def restore_one(match: str, target: Path) -> "Restored":
@@ -286,9 +288,9 @@ def _follow(
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, stop)
-    source = nullcontext((directory, lambda: None)) if to is None else node_following(directory, to, pattern, warn)
+    source = nullcontext((directory, lambda: None)) if to is None else node_following(directory, to, pattern, say)
     with suppress(KeyboardInterrupt), source as (data, refresh):
-        Follower(data, pattern, path or Path(Path(name).name), restore_one, _print_restored, warn).run(refresh)
+        Follower(data, pattern, path or Path(Path(name).name), restore_one, _print_restored, say, warn).run(refresh)
 
 
 def _report(result: "Restored", target: Path, as_json: bool) -> None:

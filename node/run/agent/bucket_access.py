@@ -6,6 +6,7 @@ only holds and the result of a rollback.
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 import signal
@@ -24,7 +25,7 @@ from node.ipc import runs
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.objectstore.configured import location_of
-from node.objectstore.locations import Location
+from node.objectstore.locations import OWN_FOLDER, Location, directory_in
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info
 from node.restore.retired import retired_snapshots
@@ -208,8 +209,11 @@ def node_following(
                     for other in lease.watches:
                         _adopt_run(directory, other, say)
                 except SporeError as error:
-                    say(f"{run} cannot be read: {error}")
+                    say(f"warning: {run} cannot be read: {error}")
 
+    while (root := directory_in(url)) and not os.path.isdir(root / OWN_FOLDER):
+        say(f"{root} has no runs yet, or is not mounted; waiting")
+        time.sleep(POLL_SECONDS)
     with bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
         run_names(location)  # fail now if the bucket or the credentials are wrong
         prefix = location.key(LEASES)

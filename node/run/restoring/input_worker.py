@@ -25,6 +25,7 @@ from node.ipc.errors import CommandError
 from node.restore import restore
 from node.restore.artifacts import save_snapshot
 from node.restore.publication import Aside, private_folder, writable
+from node.restore.refresh import Refresh
 from node.restore.selection import Selection
 from node.run.restoring.input_files import InputFiles
 from node.run.restoring.tidying import tidy_top_level
@@ -117,13 +118,15 @@ def _provide_input(request: _Request) -> None:
 
 
 def _update_to_version(request: _Request, files: InputFiles, version: str) -> None:
-    """Download a version, move aside the files that only earlier versions had, and record the result.
+    """Download a version, remove the files that only earlier versions had, and record the result.
 
     The command would otherwise read a mix of two versions. The record lets the next attempt skip the download.
     """
     aside = Aside(request.folder)
     paths = _download_with_retries(request, files, aside)
     outdated = [path for path in files.left_over(paths) if not request.is_spared(path, is_folder=False)]
+    if request.type == "watch":
+        aside = Refresh(request.folder, Path(request.data))
     aside.move(outdated)
     files.finish(version, paths)
 
@@ -199,7 +202,16 @@ def _restore_watch(request: _Request, files: InputFiles) -> list[str]:
     only = _Unspared(request, files)
     data = Path(request.data)
     folder = Path(request.folder)
-    restore(data, request.name, folder, snapshot=request.version, keep_extra=True, only=only, warn=request.notes.append)
+    restore(
+        data,
+        request.name,
+        folder,
+        snapshot=request.version,
+        keep_extra=True,
+        only=only,
+        records=data,
+        warn=request.notes.append,
+    )
     return only.paths
 
 
