@@ -51,7 +51,7 @@ class Request:
 
 @dataclass(slots=True)
 class Plan:
-    """What a request deletes of one run."""
+    """The snapshots of one run that a request deletes and keeps."""
 
     leaving: list[Record]  # indexes
     saves: dict[str, str]  # the checkpoint of each deleted snapshot or multi-host save, by its id
@@ -160,7 +160,7 @@ def _through_durable(view: StreamView, indexes: Sequence[Record]) -> Sequence[Re
 
 def retirements(view: StreamView, leaving: Sequence[Record]) -> list[Declare]:
     """Return the events that end the protections of a plan's snapshots and retire them. Post them without waiting."""
-    events = []
+    events: list[Declare] = []
     for stream in sorted({called(index.name) for index in leaving}):
         indexes = {position_of(index.name): index for index in leaving if called(index.name) == stream}
         epochs = view.epochs(stream)

@@ -74,7 +74,7 @@ class StoredRuns:
             view = _view_of(archives)
             current = usage.current_records(view, run)
             for archive in archives:
-                uses = defaultdict(list)
+                uses: dict[str, list[str]] = defaultdict(list)
                 for document in archive.inventory.backup.documents:
                     use = usage.CURRENT if document.index in current else usage.HISTORY
                     for key in (document.key, *document.objects):

@@ -1,4 +1,4 @@
-"""What `spore rm --history`, `--version` and `--finished` choose, and how `spore du` divides shared content."""
+"""The choices of `spore rm --history`, `--version` and `--finished`, and how `spore du` divides shared content."""
 
 import pytest
 
