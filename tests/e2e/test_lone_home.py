@@ -39,7 +39,8 @@ def test_one_home_with_guests_is_a_complete_cluster(tmp_path: Path) -> None:
                 pod.outputs.mkdir()
                 assert pod.join(token, node).run("run7", ["sh", "-c", script, pod.outputs], "--safe-wait", 30) == 9
         fleet.until(lambda: len(webhook.about("run_failed", "run7")) == 2, "both failures are sent")
-        assert "only copy" in fleet.spore("home", "stop").stdout
+        stopped = fleet.spore("home", "stop", check=False)
+        assert (stopped.returncode, "only copy" in stopped.stderr) == (1, True)
         fleet.wait_end("home")
         fleet.start("home")
         assert_is_well(fleet, "watch/code", "watch/run7")

@@ -20,7 +20,7 @@ def stop(folder: Path | None, now: bool, directory: Path) -> None:
     """Stop the agent after a final flush.
 
     Waits until the agent has exited. Exits 1 if the final flush left data unreplicated. That data stays on this disk,
-    and the agent replicates it after the next start. A cluster's only node has nothing to flush, and exits 0.
+    and the agent replicates it after the next start.
     """
     from node.workflows.lifecycle import stop_agent
 
@@ -29,8 +29,9 @@ def stop(folder: Path | None, now: bool, directory: Path) -> None:
         print("the agent was not running")
     elif now:
         print("the agent was killed; it replicates its pending data after the next start")
-    elif stopped.only_copy:
-        print(f"the agent has stopped; keep its disk: {plain(stopped.only_copy)}")
+    elif stopped.only_copy and not stopped.safe:  # scripts discard the disk after exit code 0
+        message = f"the agent has stopped; keep its disk: {plain(stopped.only_copy)}"
+        raise CommandError(message, code=Code.UNDER_REPLICATED)
     elif stopped.safe:
         print("the agent has stopped, and all its data is replicated")
     else:
