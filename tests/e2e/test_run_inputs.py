@@ -98,10 +98,13 @@ def test_later_attempts_get_the_first_version_until_the_user_asks_for_the_newest
         assert before == {path: (project / path).stat().st_ino for path in before}
 
         machine.env["CODE"] = "0"
+        (project / "train").write_text("the user's edit")
         assert attempt(machine, "--newest-inputs") == 0, machine.said()
         seen = "c1m1b1 c1m1b1 c1m1b1 c6m6b6 "
         expected = {"train": script, "version": "c6", "best.pth": "m6", "base/weights": "b6 ", "mine": "local"}
         assert files_in(project) == expected | {"outputs/seen": seen}
+        set_aside = {path.name for path in tmp_path.glob("**/.spore-aside/**/*")}
+        assert set_aside & {"train", "version", "old"} == {"train"}
     fleet.spore("b", "restore", "run7", str(tmp_path / "result"))
     assert files_in(tmp_path / "result") == {"seen": seen}
     fleet.ask("b", "release", name="code", label="run-input")

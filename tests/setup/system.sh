@@ -6,6 +6,7 @@ missing="" daemons=""
 need() { command -v "$1" >/dev/null 2>&1 || missing="$missing $2"; }
 need curl curl
 need git git
+need cc "gcc libc6-dev"
 need aria2c aria2
 need rsync rsync
 need sshfs sshfs
