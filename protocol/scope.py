@@ -85,15 +85,16 @@ def guest_scope(
 def widened(own: GuestScope, granted: GuestScope, is_repeated: bool) -> GuestScope:
     """Return the scope of a guest that presents another token. It keeps as many of its newest patterns as fit.
 
-    A token that it has used before changes nothing if it adds nothing, so that two lines can alternate.
+    A token that it has used before changes nothing if it adds nothing, so that two lines can alternate. If both
+    tokens give it something to write, it counts against the one with the larger quota, which has room for its data.
     """
     if is_repeated and {*granted.read} <= {*own.read} and {*granted.write} <= {*own.write}:
         return own
     reads = [pattern for pattern in own.read if pattern not in granted.read]
     writes = [pattern for pattern in own.write if pattern not in granted.write]
     while reads or writes:
-        quota_bytes = max(own.quota_bytes, granted.quota_bytes) if writes else granted.quota_bytes
-        scope = GuestScope((*granted.read, *reads), (*granted.write, *writes), quota_bytes, granted.token_id)
+        charged = own if writes and (not granted.write or own.quota_bytes > granted.quota_bytes) else granted
+        scope = GuestScope((*granted.read, *reads), (*granted.write, *writes), charged.quota_bytes, charged.token_id)
         if len(scope.encode()) <= SCOPE_CHARACTERS_MAX:
             return scope
         max(reads, writes, key=len).pop()

@@ -24,6 +24,7 @@ from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.leftovers import Leftovers
 from node.agent.metrics import Metrics
+from node.agent.only_copies import STATUS_PAGES_MAX, only_copies
 from node.agent.rate_limits import Limits
 from node.agent.root_import import RootImport
 from node.agent.run_monitor import RunMonitor
@@ -64,6 +65,7 @@ from node.transfer.job_watcher import JobWatcher
 from node.watch.service import Watches
 from protocol import effects as f
 from protocol import events as e
+from protocol.composites import count_artifacts
 from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.errors import Code, Reason
@@ -530,7 +532,9 @@ class Agent(AgentContext):
         """Measure what would be lost with this node. For the cluster's only holder, that includes its guests' data."""
         own = self.core.outbound.survival(lambda record: bool(self.external.buckets.having(record)))
         if not self.core.ctx.only_copy:
-            return own
+            unsent = await only_copies(self, self.external.buckets, STATUS_PAGES_MAX)
+            lost_bytes = own.lost_bytes + sum(record.size for record in unsent)
+            return replace(own, lost_artifacts=own.lost_artifacts + count_artifacts(unsent), lost_bytes=lost_bytes)
         totals = await self.manifest.queries.totals()
         counts = {each.kind: each.artifacts for each in totals.kinds if each.kind != RESERVED_KIND}
         _, held_bytes = await self.manifest.queries.held()

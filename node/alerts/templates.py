@@ -30,12 +30,10 @@ PRESETS = {
     # The body is the message (https://docs.ntfy.sh/publish/).
     "ntfy": "$plain",
 }
-# A JSON preset only adds fields, so a path is enough to choose it. Plain text replaces them, so it needs the service's
-# own host, and a URL without an ntfy template, which reads the fields.
+# A JSON preset only adds fields, so a path is enough to choose it. Plain text would take them from a receiver.
 _URLS = {
     "discord": r"https?://[^/]+/api/(v\d+/)?webhooks/\d+/[^/?]+/?(\?.*)?",
     "teams": r"https?://[^?]+/workflows/[^/]+/triggers/manual/paths/invoke/?(\?.*)?",
-    "ntfy": r"https?://ntfy\.sh/(?!.*[?&](tpl|template|x-template)=).+",
 }
 
 

@@ -82,7 +82,7 @@ class Enrollment:
         """Check a guest's name, or list a persistent joiner in the configuration. Raises JoinRejectedError."""
         context = self._context
         former = request.former
-        claimed = "" if former and not former.is_revoked else request.node  # its certificate proves a node's name
+        claimed = "" if former and not former.has_lapsed else request.node  # its certificate proves a node's name
         earlier = former.rights.scope.token_id if former and former.rights.scope else request.token_id
         if grant.scope and (refusal := context.core.guests.refusal(claimed, request.token_id, earlier)):
             raise JoinRejectedError("guest", refusal)

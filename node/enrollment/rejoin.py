@@ -36,18 +36,17 @@ class FormerCertificate:
 
     rights: Rights
     is_revoked: bool
-    is_expired: bool
+    has_lapsed: bool  # revoked or expired, so its name may be another node's by now
 
     def rights_with(self, granted: Rights, is_repeated: bool) -> Rights | None:
         """Apply the table above to a token's rights. `is_repeated` means that the node has used the token before."""
         own = self.rights
-        has_lapsed = self.is_revoked or self.is_expired
         if own.scope is None:
-            if not has_lapsed:
+            if not self.has_lapsed:
                 return own
             is_demotion = granted.scope is not None or granted.ephemeral > own.ephemeral
             return None if is_demotion else granted
-        if has_lapsed or granted.scope is None:
+        if self.has_lapsed or granted.scope is None:
             return granted
         return replace(own, scope=widened(own.scope, granted.scope, is_repeated))
 
@@ -61,4 +60,5 @@ def verify_former(
     has_key = ca_pin(certificate_pem) == csr_key_sha256(csr_pem)  # a pin is the hash of a public key
     if not is_ours or not has_key or facts.node != node:
         raise CertificateError(f"the certificate is not that of {node} in this cluster: run `spore join TOKEN --anew`")
-    return FormerCertificate(Rights.of(facts), facts.joined_at <= revocations.get(node, -1), now > facts.not_after)
+    is_revoked = facts.joined_at <= revocations.get(node, -1)
+    return FormerCertificate(Rights.of(facts), is_revoked, is_revoked or now > facts.not_after)

@@ -84,7 +84,11 @@ def _warnings(directory: Path, name: str, root: str) -> Iterator[str]:
     yield f"  printf '%s\\n' '' {shlex.join(rules)} >>{folder}/{IGNORE_FILE}"
     is_usual = not root or directory == Path.home() / ".spore"
     option = "" if is_usual else f" --dir {shlex.quote(str(directory))}"
-    for command in (f"unwatch {watch}", f"rm watch/{watch} --purge --yes", f"watch {folder} --name {watch}"):
+    for command in (
+        f"unwatch {watch}",
+        f"rm watch/{watch} --purge --run-inputs --yes",
+        f"watch {folder} --name {watch}",
+    ):
         yield f"  spore {command}{option}"
     yield "unfinished runs then need --newest-inputs; replace the secrets that a guest has had"
 

@@ -238,9 +238,12 @@ def _await_exit(process: int, directory: Path) -> None:
 def _runs(process: int) -> bool:
     """Return whether a process is alive. A zombie stays in /proc until its parent reaps it; see proc_pid_stat(5)."""
     try:
-        return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
+        fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return False
+    state = fields[0]
+    threads = fields[17]  # the process keeps its locks until the last one has exited
+    return (state, threads) != (b"Z", b"1")
 
 
 def _variables_of(process: int) -> dict[str, str]:

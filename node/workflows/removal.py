@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from contextlib import suppress
 from glob import escape
 
 from node.ipc.address import LINE_BYTES_MAX
@@ -67,12 +66,10 @@ def select_purged(client: Client, pattern: str) -> tuple[list[Fields], list[str]
     return live, sorted(names)
 
 
-def purge(client: Client, live: list[Fields], names: list[str]) -> Fields:
+def purge(client: Client, live: list[Fields], names: list[str], inputs: bool) -> Fields:
     """Delete and erase the result of `select_purged`, and return it as `Purged`."""
-    facts = remove_listed(client, live)
-    if facts["refused"] and len(names) == 1 and names[0].startswith("watch/"):
-        with suppress(AgentResponseError):  # an older agent refuses the argument
-            facts = remove_listed(client, live, inputs=True)
+    options = {"inputs": True} if inputs else {}  # an older agent refuses the argument
+    facts = remove_listed(client, live, **options)
     refused = {row["name"] for row in facts["refused"]}
     purged = [name for name in names if name not in refused]
     remaining: Fields = {}

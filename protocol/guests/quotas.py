@@ -2,14 +2,12 @@
 
 A member counts a token's records when its first guest connects, and then adds each new one. It does not subtract
 dropped versions. A token that seems to be over its quota is therefore counted again before anything is refused.
-
-A guest that has kept the patterns of an earlier token has a count of its own, which covers those too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
 
@@ -34,6 +32,7 @@ RECOUNT_SHARE = 10  # counting takes at most a tenth of the time
 
 @dataclass(slots=True)
 class Usage:
+    patterns: frozenset[str] = frozenset()  # that its guests write, including those kept from earlier tokens
     stored_bytes: int = 0
     counted_bytes: int | None = None  # the sum so far, while the records are being counted
     bare_bytes: int = 0  # the charges of records without data: those of the last count, and those accepted here since
@@ -79,20 +78,21 @@ class Quotas:
         self.members = members
         self.walks = walks
         self._retirements = Retirements(ctx)
-        self._usage: dict[GuestScope, Usage] = {}  # only issuers create scopes
+        self._usage: dict[str, Usage] = {}  # by token; only issuers create tokens
 
     def meet(self, access: Access) -> None:
-        if access.scope not in self._usage:
-            self._usage[access.scope] = Usage()
+        known = self._usage.get(access.scope.token_id, Usage())
+        patterns = known.patterns.union(access.scope.write)
+        if access.scope.token_id not in self._usage or patterns != known.patterns:
+            self._usage[access.scope.token_id] = Usage(
+                patterns, offered=known.offered, offered_bytes=known.offered_bytes
+            )
             self._recount(access)
 
     def on_record(self, record: Record) -> None:
         if retired_epoch(record.name) is not None:
             self._release_retired()
-        token_id = self._token_of(record)
-        for scope, usage in self._usage.items():
-            if scope.token_id != token_id:
-                continue
+        if (usage := self._usage_of(record)) is not None:
             usage.release(record.key)
             cost = self._cost(record)
             usage.stored_bytes += cost
@@ -109,7 +109,7 @@ class Quotas:
     def reserve(self, access: Access, record: Record) -> str:
         """Charge a new record until it is committed. Return "", `BUSY` while counting, or why it is refused."""
         token_id = access.scope.token_id
-        usage, quota_bytes = self._usage[access.scope], quota_of(self.ctx, access.scope)
+        usage, quota_bytes = self._usage[token_id], quota_of(self.ctx, access.scope)
         usage.release(record.key)
         used_bytes = usage.stored_bytes + usage.offered_bytes
         fits = used_bytes + self._cost(record) <= quota_bytes + (0 if record.size else SPARE_BYTES)
@@ -144,9 +144,9 @@ class Quotas:
                     usage.offered[record.key] = (record, now + STAGED_MS)
                     usage.offered_bytes += _size(record)
 
-    def _token_of(self, record: Record) -> str | None:
+    def _usage_of(self, record: Record) -> Usage | None:
         guest = self.members.guests.get(record.origin)
-        return None if guest is None else token_of(guest)
+        return None if guest is None else self._usage.get(token_of(guest))
 
     def _cost(self, record: Record) -> int:
         """Return a record's charge. An inherited part shares its bytes with an earlier record, which pays for them."""
@@ -158,17 +158,17 @@ class Quotas:
 
     def _recount(self, access: Access) -> bool:
         """Count a token's records again, unless that was just done. Return whether the sum is about to change."""
-        usage = self._usage[access.scope]
+        usage = self._usage[access.scope.token_id]
         if usage.counted_bytes is None and self.ctx.now_ms >= usage.recount_ms:
             usage.counted_bytes, usage.began_ms = 0, self.ctx.now_ms
             usage.counted_bare_bytes = 0
-            self.walks.advance(Walk(access.prefixes(write_only=True), partial(self._count, access.scope)))
+            writers = replace(access, scope=GuestScope(write=tuple(sorted(usage.patterns))))
+            self.walks.advance(Walk(writers.prefixes(write_only=True), partial(self._count, usage)))
             return True
         return usage.counted_bytes is not None
 
-    def _count(self, scope: GuestScope, walk: Walk, records: list[Record]) -> None:
-        usage = self._usage[scope]
-        charged = [record for record in records if self._token_of(record) == scope.token_id]
+    def _count(self, usage: Usage, walk: Walk, records: list[Record]) -> None:
+        charged = [record for record in records if self._usage_of(record) is usage]
         counted_bytes = (usage.counted_bytes or 0) + sum(map(self._cost, charged))
         usage.counted_bare_bytes += RECORD_BYTES_MIN * sum(not record.size for record in charged)
         if not walk.is_done:

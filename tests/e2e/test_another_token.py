@@ -14,7 +14,9 @@ from node.demo.local_fleet import LocalFleet, free_ports
 from node.pki.certificates import DAY_SECONDS, CertificateFacts, issue
 from node.pki.identity import CA_KEY, Identity
 from node.workflows.background import agent_process
+from tests.support import released
 from tests.support.agents import running, spore
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.rented import Machine
 
 pytestmark = pytest.mark.processes
@@ -142,9 +144,71 @@ def test_another_cluster_gets_a_second_node(home: LocalFleet, gpu: Machine) -> N
         await_result(other, "b-1")
         assert facts(gpu) == certificate
         assert gpu.spore("safe") == 0, gpu.said()
-    (second,) = gpu.data.glob("clusters/*")
-    (second / "files/unsent").write_text("only here")
+        (second,) = gpu.data.glob("clusters/*")
+        (gpu.data / "files/unsent").write_text("outside its scope")
+        assert gpu.spore("safe", "--deadline", "1", "--dir", second) == 1, gpu.said()
+    (second / "files/also-unsent").write_text("only here")
     assert gpu.spore("safe", "--deadline", "1") == 1, gpu.said()
+    assert "also-unsent" in gpu.said()
+
+
+def test_an_expired_certificate_does_not_claim_a_name_that_another_node_has(home: LocalFleet, gpu: Machine) -> None:
+    assert gpu.spore("join", token(home, "a-*"), "--node", "gpu") == 0
+    expire(home, gpu)
+    certificate = facts(gpu)
+    with Machine(gpu.disk.with_name("other")) as other:
+        other.join(token(home, "b-*"), "gpu")
+        home.until(lambda: home.ask("home", "peers"), "home knows the other guest")
+        assert gpu.spore("join", token(home, "c-*")) == 0, gpu.said()
+    assert facts(gpu) == certificate
+
+
+@pytest.mark.soak
+def test_a_token_applies_to_a_released_guest_once_its_issuer_is_upgraded(
+    home: LocalFleet, gpu: Machine, tmp_path: Path
+) -> None:
+    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_CATALOG)
+    (code / "spore_agent-0.4.0.dist-info").mkdir()
+    home.kill("home")
+    released.keep_released(home, code, "home")
+    home.start("home")
+    gpu.env["SPORE_TOKEN"] = first = token(home, "a-*")
+    assert gpu.start("a-0", ["true"], prefix=("env", "-C", str(code), f"PYTHONPATH={code}")).wait() == 0, gpu.said()
+    waiting = f"echo began; until [ -e {tmp_path}/end ]; do sleep 0.1; done"
+    paste(gpu, first, "a-1", first=waiting).heard("began")
+    assert "not applied" not in gpu.said()
+    second = token(home, "b-*")
+    assert gpu.spore("join", second) == 1
+    assert "same version" in gpu.said()
+
+    home.kill("home")
+    released.upgrade(home, "home")
+    home.start("home")
+    agent = agent_process(gpu.data)
+    assert gpu.spore("join", second) == 0, gpu.said()
+    assert agent_process(gpu.data) not in (None, agent)
+    (tmp_path / "end").touch()
+    assert gpu.wait() == 0, gpu.said()
+    await_result(home, "a-1")
+    assert paste(gpu, second, "b-1").wait() == 0, gpu.said()
+
+
+@pytest.mark.soak
+def test_a_guests_run_counts_as_homes_loss_until_the_bucket_has_it(gpu: Machine, store: Store) -> None:
+    bucket = {"url": store.new_bucket(), "schedule": "live"}
+    store.gate.down = True
+    gpu.env |= store.env
+    with running(HOME, env=store.env, allowed_external_storage=[bucket]) as home:
+        gpu.join(word := token(home, "a-*"), "gpu")
+        for _ in range(2):
+            save = f"head -c 2000000 /dev/urandom >{gpu.outputs.parent}/a-1/weights"
+            assert paste(gpu, word, "a-1", first=f"{save}; exit 3").wait() == 3, gpu.said()
+        home.until(lambda: home.ask("home", "status")["survival"]["lost_bytes"] >= 2_000_000, "the run counts")
+        assert "watch/a-1" in home.spore("home", "risk").stdout
+        home.kill("home")
+        store.gate.down = False
+        home.start("home")
+        home.until(lambda: not home.ask("home", "status")["survival"]["lost_artifacts"], "the bucket has the run")
 
 
 def stored_secrets(home: LocalFleet) -> bytes:
@@ -177,6 +241,10 @@ def test_secrets_are_named_in_both_orders_until_the_advice_is_followed(
     gpu.join(word, "gpu")
     assert paste(gpu, word, "a-1", "--input", f"code={copy}", first="exit 3").wait() == 3, gpu.said()
 
+    home.spore("home", "unwatch", "code")
+    home.until(lambda: "run-input" in str(home.ask("home", "snapshots", name="code")), "the run holds its input")
+    assert "--run-inputs" in home.spore("home", "rm", "watch/code", "--purge", "--yes", check=False).stderr
+    home.spore("home", *watch)
     assert stored_secrets(home)
     exclude, *commands = said.splitlines()[2:-1]
     subprocess.run(exclude, shell=True, check=True)

@@ -285,6 +285,8 @@ class RemovalHandler:
             if index is not None and not view.trash.hides(index) and number in (None, hold.position.number):
                 run = short_name(top_of(stream) if hold.needs is None else stream)
                 release = f"`spore restore {run} --release {hold.label}` releases it"
+                if hold.label == INPUT_LABEL:
+                    release += ", and `--purge --run-inputs` erases it even if a run needs it"
                 raise ApiError(f"{stream} has a snapshot that is held as {hold.label}; {release}", code=Code.CONFLICT)
 
     def _check_stream(self, stream: str) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from node.agent.agent import Agent
+from node.agent.only_copies import only_copies
 from node.api import responses as r
 from node.api.snapshots import newest_snapshot
 from node.ipc.address import CLUSTER_RISKS_MAX
@@ -50,21 +51,11 @@ class RiskHandler:
             rows.append({**row, "kept": self._kept(pending)})
         others = [*await self._uncopied_databases(), *self._waiting_for_repair()]
         rows += [{**row, "kept": "file"} for row in others[:limit]]
-        if self.agent.core.ctx.only_copy:
-            rows += (await self._only_copies())[:limit]
+        held = await only_copies(self.agent, self.agent.external.buckets)
+        why = self.agent.core.ctx.only_copy or Reason(Code.NOT_ENOUGH_NODES, "it is only here, and in no bucket yet")
+        rows += [{**_row(record, 0, 1, why), "kept": "copy"} for record in held[:limit]]
         lags, rows = self.agent.live.lags(), self._by_stream(self._with_backups(rows))
         return [{**row, "lag_seconds": lags[row["name"]]} if row["name"] in lags else row for row in rows]
-
-    async def _only_copies(self) -> list[r.RiskRow]:
-        """List the data of other nodes on the cluster's only holder. Content that a stream repeats counts once."""
-        core = self.agent.core
-        rows: dict[tuple[str, bytes], r.RiskRow] = {}
-        async for page in self.agent.manifest.queries.all_artifacts():
-            for record in [each.record for each in page if each.copies and each.record.origin != core.ctx.node]:
-                if not (is_output(record.name) or core.streams.trash.hides(record)):
-                    row = _row(record, 0, 1, core.ctx.only_copy)
-                    rows[called(record.name), record.digest] = {**row, "kept": "copy"}
-        return list(rows.values())
 
     def _with_runs(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
         """Add the runs whose saves lack copies, and say why. No member has the records of a guest's refused save."""

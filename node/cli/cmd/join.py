@@ -47,7 +47,7 @@ def join(
     --start any node, that has joined before applies the token and keeps its data.
     """
     from node.enrollment.join import JoinError, join_cluster
-    from node.workflows.background import PEERS_SECONDS, agent_at
+    from node.workflows.background import PEERS_SECONDS, agent_at, is_locked
     from node.workflows.certificates import former_name
     from node.workflows.join_options import read_issuer, read_whereabouts
     from node.workflows.joining import Joining, takes_token
@@ -59,6 +59,7 @@ def join(
     whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
     whereabouts = replace(whereabouts, limit=limit_setting(limit))
     if not (anew or laptop) and takes_token(place, node, start):
+        start |= is_locked(place)  # some tokens need a restart, and live runs wait for the agent
         place = Joining(word, node, print, whereabouts=whereabouts, issuers=issuers).apply(place)
         if start:
             start_agent(place, PEERS_SECONDS)

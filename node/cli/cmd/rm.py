@@ -91,6 +91,7 @@ class _Options:
 @click.option("--finished", is_flag=True, help="Select the finished runs that match NAME.")
 @click.option("--to", metavar="URL|DIR", help="Delete runs that `spore run --to` stored there.")
 @click.option("--purge", "purges", is_flag=True, help="Also erase it from the trash and the backups. There is no undo.")
+@click.option("--run-inputs", is_flag=True, help="With --purge: erase a watched directory although runs need it.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not prompt. Scripts need this to delete a whole kind.")
 def rm(
@@ -101,6 +102,7 @@ def rm(
     finished: bool,
     to: str | None,
     purges: bool,
+    run_inputs: bool,
     dry_run: bool,
     yes: bool,
     directory: Path,
@@ -129,7 +131,7 @@ def rm(
         return
     with Client(directory) as client:
         if purges:
-            _purge(client, name, options)
+            _purge(client, name, run_inputs, options)
             return
         if expire is not None:
             _expire(client, name, expire, options)
@@ -180,7 +182,7 @@ def _runs_text(rows: list[Fields], request: "Request") -> str:
     return "\n".join(map(plain, [*lines, note])) if rows else "these options select no run; nothing was deleted"
 
 
-def _purge(client: Client, pattern: str, options: _Options) -> None:
+def _purge(client: Client, pattern: str, run_inputs: bool, options: _Options) -> None:
     live, names = select_purged(client, pattern)
     listed = "".join(f"would erase {plain(name)}\n" for name in names)
     if options.dry_run:
@@ -191,7 +193,7 @@ def _purge(client: Client, pattern: str, options: _Options) -> None:
         _ask(f"{listed}Erase all versions on every node and in the backups? This cannot be undone. [y/N] ")
     elif not options.yes:
         raise CommandError("--purge cannot be undone; add --yes", code=Code.INVALID_REQUEST)
-    facts = purge(client, live, names)
+    facts = purge(client, live, names, run_inputs)
     print_result(facts, options.as_json, f"{counted(len(facts['purged']), 'name')} purged. {NOT_PURGED}")
     problems = [f"{row['name']} was not deleted: {row['why']}" for row in facts["refused"]]
     problems += [f"{row['name']} may still have copies: {row['why']}" for row in facts["remaining"]]

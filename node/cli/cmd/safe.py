@@ -12,6 +12,7 @@ from node.ipc.address import SECOND_NODES
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, plain, print_json
+from node.workflows.background import has_identity
 from node.workflows.errors import row_code
 from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.workflows.safety import request_verdict
@@ -51,12 +52,10 @@ def safe(
     """
     given = {"ignore": list(ignore), "ending": list(ending), "local": local, "outside": outside}
     arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
-    for certificate in directory.glob(f"{SECOND_NODES}/*/identity/node.pem"):
-        facts = _verdict(certificate.parents[1], deadline, outside, arguments)
+    for node in [*_other_nodes(directory), directory]:
+        facts = _verdict(node, deadline, outside, arguments)
         if not facts["safe"]:
             break
-    else:
-        facts = _verdict(directory, deadline, outside, arguments)
     if as_json:
         print_json(facts)
     elif facts["safe"]:
@@ -66,6 +65,13 @@ def safe(
     if not facts["safe"]:
         why = _failure(facts)
         raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
+
+
+def _other_nodes(directory: Path) -> list[Path]:
+    """Return the data directories of this machine's other nodes, whether `directory` is its first or a second one."""
+    above = directory.parent.parent
+    first = above if directory.parent.name == SECOND_NODES and has_identity(above) else directory
+    return [node for node in (first, *first.glob(f"{SECOND_NODES}/*")) if node != directory and has_identity(node)]
 
 
 def _verdict(directory: Path, deadline: float, outside: bool, arguments: dict[str, Any]) -> dict[str, Any]:

@@ -59,9 +59,8 @@ def test_the_presets_keep_the_standard_fields_and_show_any_text_as_it_is(text: s
         ("https://discord.com/api/webhooks/1/a-b?thread_id=2", "discord"),
         ("https://discord.com/api/webhooks/1/a-b/slack", "json"),
         ("https://a.logic.azure.com:443/workflows/1f/triggers/manual/paths/invoke?sig=a", "teams"),
-        ("https://ntfy.sh/runs?priority=high", "ntfy"),
+        ("https://ntfy.sh/runs?priority=high", "json"),
         ("https://ntfy.sh/runs?m={{.message}}&tpl=yes", "json"),
-        ("https://ntfy.sh.example.com/runs", "json"),
         ("/usr/bin/curl -d @- https://ntfy.sh/runs", "json"),
     ],
 )

@@ -115,6 +115,14 @@ def test_the_patterns_kept_from_an_earlier_token_count_against_the_quota() -> No
     assert "quota" in verdict(alpha, sized(2, "gpu1", 6 * MB))
 
 
+def test_the_guests_of_a_token_share_its_quota_whatever_patterns_they_have_kept() -> None:
+    alpha = Bench().boot().connect("beta")
+    visit(alpha, "gpu1")
+    assert verdict(alpha, sized(1, "gpu1", 6 * MB)) == ""
+    visit(alpha, "gpu2", replace(SCOPE, write=(*SCOPE.write, "*/elsewhere/*")))
+    assert "quota" in verdict(alpha, sized(2, "gpu2", 6 * MB))
+
+
 def test_a_small_scope_is_listed_in_one_round_trip_however_many_prefixes_it_has() -> None:
     names = ("model/1", "file/run7/2", "npz/run7/3")
     wanted = {record(name, number) for number, name in enumerate(names, 1)}
