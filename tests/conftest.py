@@ -13,6 +13,7 @@ from node.host.fast_start import YOUNG_OBJECTS_MAX
 from tests import tiers
 from tests.support import agents, forkserver, released, temp_disk
 from tests.support.paths import ROOT
+from tests.support.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 from tests.tools.progress import Progress, ResumedTests
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.

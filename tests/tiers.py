@@ -199,8 +199,8 @@ RELEASE_TESTS: Table = {
         "test_removing_a_lost_node_finishes_only_the_runs_that_succeeded_and_are_unchanged",
     ),
     "e2e/test_run_local_files.py": (
-        "test_an_attempt_is_killed_with_its_agent[after-1000]",
-        "test_an_attempt_is_killed_with_its_agent[before-0900]",
+        "test_an_attempt_is_killed_with_its_agent[*-after-1000]",
+        "test_an_attempt_is_killed_with_its_agent[*-before-0900]",
     ),
     "e2e/test_run_resuming.py": ("test_a_bucket_keeps_every_directory",),
     "e2e/test_safe.py": ("test_when_machines_shut_down_one_by_one_the_last_is_not_safe",),

@@ -77,10 +77,10 @@ class Directory(Bucket):
 
     def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
         """List everything at once, without hidden files such as `.nfs0001`. Directories are read in key order."""
-        folder = os.path.dirname(prefix)
+        folder, start = os.path.split(prefix)
         listed = []
         with self._access(prefix, "listed"), suppress(FileNotFoundError):
-            for path, entry in walk(self._root / folder, by_name=True):
+            for path, entry in walk(self._root / folder, enters=lambda path: path.startswith(start), by_name=True):
                 key = os.path.join(folder, path)
                 with suppress(FileNotFoundError):
                     if key.startswith(prefix) and entry.is_file() and not entry.name.startswith("."):

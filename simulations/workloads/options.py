@@ -374,6 +374,23 @@ def runs(random: Random, nodes: int | None) -> Options:
     return options
 
 
+def runs_at_home(random: Random, nodes: int | None) -> Options:
+    """The README's set-up: guests make the attempts, and one member keeps them."""
+    options = _runs_with_one_member(random, nodes)
+    clock_error_ms = min(options.clock_error_ms, 40 * 60_000)  # members refuse a guest whose clock is an hour ahead
+    return replace(options, guests=options.guests + 2, clock_error_ms=clock_error_ms)
+
+
+def runs_in_bucket(random: Random, nodes: int | None) -> Options:
+    """`spore run --to`: the private node of one machine, and a bucket."""
+    options = _runs_with_one_member(random, nodes)
+    return replace(options, bucket=True, guests=0, intruder=False, save_bytes=0)
+
+
+def _runs_with_one_member(random: Random, nodes: int | None) -> Options:
+    return replace(runs(random, nodes or 1), shape=Shape(default_copies=True))
+
+
 def alerts(random: Random, nodes: int | None) -> Options:
     """Persistent nodes that send alerts, and a guest or an ephemeral member with a run. The workload has the faults."""
     guests = random.randint(0, 1)

@@ -7,10 +7,12 @@ from enum import Enum, auto
 from random import Random
 from typing import Protocol
 
+from protocol.errors import NO_REASON
 from protocol.shutdown.audits import audit_of_run
 from protocol.streams import order
 from protocol.streams.summary import Summary, short_name
 from protocol.values import Record
+from protocol.verdict import CopyReport, Evidence, FileReport, decide
 from simulations.checks.runs import EMPTY, RunRules, TrueAttempt
 from simulations.fakes.node import SimNode
 from simulations.workloads.programs import Program, RefusedError, Step
@@ -205,9 +207,11 @@ class Attempt:
             yield from watch.update()
 
     def _confirm(self, head: Record) -> Step[bool]:
-        """Have the holders confirm every part of a snapshot."""
+        """Have the holders or the bucket confirm every part of a snapshot."""
         (answer,) = yield [audit_of_run(self.view.whole(head) or (), self.node.clock_ms() + WAIT_MS)]
-        return answer.durable and self.view.is_durable(head)
+        backed_up = frozenset(self.rules.oracle.bucket)
+        evidence = Evidence(answer.audit or CopyReport(), FileReport(complete=True), NO_REASON, backed_up)
+        return decide(evidence).safe and self.view.is_durable(head)
 
     def _flush(self, watch: RunWatch) -> Step[Record | None]:
         for _ in range(WAIT_MS // POLL_MS):

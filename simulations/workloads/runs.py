@@ -96,7 +96,8 @@ class Runs:
         free = [
             node for node in self.nodes if node.is_ready() and not self._is_busy(node) and node is not self._intruder
         ]
-        if self.options.save_bytes:  # the members' disks are too small to train on
+        is_home = self.options.nodes == 1 and self.options.guests
+        if is_home or self.options.save_bytes:  # the members only store, or their disks are too small to train on
             free = [node for node in free if node.scope is not None]
         if free:
             self._launch(self.random.choice(free), self.plans.pop(0) if self.plans else self._draw_plan())

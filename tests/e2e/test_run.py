@@ -6,29 +6,24 @@ import json
 import re
 import shutil
 import signal
+import socket
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 
 from node.demo import trainer
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.demo.local_fleet import free_ports
 from node.ipc.client import Client
 from node.pki.identity import Identity
 from tests.support.agents import GENEROUS_SECONDS, running, stopped
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.rented import KEEPERS, SCRIPTS, TRAINER_PYTHON, Machine, token_of
+from tests.support.rented import SCRIPTS, TRAINER_PYTHON, Machine
+from tests.support.set_ups import SetUp, set_ups
 
 ENDLESS = 10**6
-
-
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running(KEEPERS) as started:
-        yield started
 
 
 def training(machine: Machine, steps: int = ENDLESS) -> list[object]:
@@ -46,42 +41,44 @@ def finishes(machine: Machine, name: str, step: int, *options: object) -> None:
     assert trainer.weights_after(step + 15).hex() in machine.said()
 
 
-def listed(fleet: LocalFleet, name: str, state: str) -> dict[str, object]:
+def shown_as(set_up: SetUp, node: str) -> str:
+    return socket.gethostname() if set_up.to else node
+
+
+def listed(set_up: SetUp, name: str, state: str) -> dict[str, object]:
     def row() -> dict[str, object] | None:
-        return next((r for r in fleet.ask("keeper-2", "runs") if (r["name"], r["state"]) == (name, state)), None)
+        return next((r for r in set_up.runs() if (r["name"], r["state"]) == (name, state)), None)
 
-    return fleet.until(row, f"{name} is listed as {state}", GENEROUS_SECONDS)
+    return Machine.until(row, f"{name} is listed as {state}")
 
 
-def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(fleet: LocalFleet, tmp_path: Path) -> None:
-    token = token_of(fleet)
-    with Machine(tmp_path / "1").join(token, "first") as first, Machine(tmp_path / "2").join(token, "second") as second:
+@set_ups(ci="fleet")
+def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: SetUp, tmp_path: Path) -> None:
+    with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "second") as second:
         first.start("moving", training(first)).heard("saved 10")
-        listed(fleet, "moving", "running")
+        listed(set_up, "moving", "running")
         assert second.run("moving", training(second)) == 1
-        assert "the run moving is live on first" in second.said()
+        assert f"the run moving is live on {shown_as(set_up, 'first')}" in second.said()
         first.process.send_signal(signal.SIGTERM)
         assert first.wait() == 75, first.said()  # although the trainer exited 0
         step = last_step(first)
         first.destroy()
-        assert listed(fleet, "moving", "preempted")["step"] == step
+        assert listed(set_up, "moving", "preempted")["step"] == step
 
         # A crash in the middle of a save: the exit code is the command's, and the torn checkpoint is not resumed.
         crash = 'echo "from $SPORE_RESUME_FROM"; cd $0; mkdir checkpoint-999; echo >checkpoint-999/config.json; exit 3'
         assert second.run("moving", ["sh", "-c", crash, second.outputs]) == 3, second.said()
         assert f"from {second.outputs}/checkpoint-{step}\n" in second.said()
-        assert listed(fleet, "moving", "failed")["exit_code"] == 3
+        assert listed(set_up, "moving", "failed")["exit_code"] == 3
         finishes(second, "moving", step)
         assert second.set_aside("checkpoint-999/config.json")
 
         assert second.run("moving", ["false"]) == 0
         assert "moving has finished" in second.said()
-        listed(fleet, "moving", "finished")
-        (row,) = (
-            row for row in json.loads(fleet.spore("keeper-2", "runs", "--json").stdout) if row["name"] == "moving"
-        )
-        assert (row["step"], row["node"], row["bytes"] > 2000) == (step + 15, "second", True)
-        assert re.search(rf"moving +{step + 15} .* finished", fleet.spore("keeper-2", "runs").stdout)
+        listed(set_up, "moving", "finished")
+        (row,) = (row for row in json.loads(set_up.spore("runs", "--json").stdout) if row["name"] == "moving")
+        assert (row["step"], row["node"], row["bytes"] > 2000) == (step + 15, shown_as(set_up, "second"), True)
+        assert re.search(rf"moving +{step + 15} .* finished", set_up.spore("runs").stdout)
         assert second.run("moving", ["false"], "--again") == 1
         unmarked = "cd $0; mkdir checkpoint-998; echo >checkpoint-998/config.json; printf PK >last.safetensors"
         assert second.run("moving", ["sh", "-c", unmarked, second.outputs], "--again") == 0, second.said()
@@ -90,10 +87,11 @@ def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(fleet: Lo
         assert second.run("../moving", ["true"]) == 2
 
 
-def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(fleet: LocalFleet, tmp_path: Path) -> None:
-    with Machine(tmp_path / "disk").join(token_of(fleet), "cut-off") as machine:
+@set_ups(ci="fleet", without="to")
+def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(set_up: SetUp, tmp_path: Path) -> None:
+    with set_up.rent(tmp_path / "disk", "cut-off") as machine:
         assert machine.run("other", ["true"]) == 0, machine.said()
-        with stopped(fleet, *KEEPERS):
+        with stopped(set_up.fleet, *set_up.members):
             assert machine.run("unknown", training(machine, 10), "--wait", 0) == 1
             assert "cannot tell whether unknown has checkpoints" in machine.said()
             assert "begins at" not in machine.said()
@@ -102,17 +100,18 @@ def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(fleet
         finishes(machine, "unknown", 10, "--again")  # it may have finished, now that its files are safe
 
 
-def test_a_writer_that_was_replaced_while_it_was_frozen_stops(fleet: LocalFleet, tmp_path: Path) -> None:
-    token = token_of(fleet)
-    with Machine(tmp_path / "1").join(token, "frozen") as first, Machine(tmp_path / "2").join(token, "next") as second:
+@set_ups(ci="fleet")
+def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp_path: Path) -> None:
+    with set_up.rent(tmp_path / "1", "frozen") as first, set_up.rent(tmp_path / "2", "next") as second:
         first.start("replaced", training(first)).heard("saved 10")
         first.process.send_signal(signal.SIGSTOP)
         second.start("replaced", ["sh", "-c", "echo started; exec sleep 600"]).heard("started")
-        with Client(first.data) as client:  # a writer that wakes before its node knows this wins the lease back
-            first.until(lambda: client.ask("run_state", run="replaced")["node"] == "next", "the new lease arrives")
+        if set_up.members:  # a writer that wakes before its node knows this wins the lease back
+            with Client(first.data) as client:
+                first.until(lambda: client.ask("run_state", run="replaced")["node"] == "next", "the new lease arrives")
         first.process.send_signal(signal.SIGCONT)
         assert first.wait() == 74
-        assert "next has taken over the run" in first.said()
+        assert f"{shown_as(set_up, 'next')} has taken over the run" in first.said()
         assert second.process.poll() is None
 
 
@@ -138,10 +137,12 @@ def is_zombie(process: psutil.Process) -> bool:
         return False
 
 
-def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(fleet: LocalFleet, tmp_path: Path) -> None:
+@set_ups(ci="home")
+def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(set_up: SetUp, tmp_path: Path) -> None:
     namespace = ["unshare", "--user", "--map-current-user", "--pid", "--fork", "--mount-proc"]
-    env = {"SPORE_TOKEN": token_of(fleet), "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
+    env = {"SPORE_TOKEN": "" if set_up.to else set_up.token(), "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
     with Machine(tmp_path / "container", env) as machine:
+        machine.to = set_up.to
         command = ["sh", "-c", 'echo "token:$SPORE_TOKEN:"; (true &); "$@"; echo next line', "-", *training(machine)]
         machine.start("contained", command, prefix=namespace).heard("saved 10")
         (init,) = psutil.Process(machine.process.pid).children()
@@ -149,13 +150,14 @@ def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(fleet: LocalFleet,
         init.terminate()
         assert machine.wait() == 75, machine.said()
         assert "token::" in machine.said()
-        assert "left: everything accepted here is durable" in (machine.data / "agent.log").read_text()
-        assert listed(fleet, "contained", "preempted")["step"] == last_step(machine)
+        assert "left: everything accepted here is durable" in (machine.node_of("contained") / "agent.log").read_text()
+        assert listed(set_up, "contained", "preempted")["step"] == last_step(machine)
 
 
-def test_the_workers_of_torchrun_save_on_a_notice(fleet: LocalFleet, tmp_path: Path) -> None:
+@set_ups(ci="fleet")
+def test_the_workers_of_torchrun_save_on_a_notice(set_up: SetUp, tmp_path: Path) -> None:
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
-    with Machine(tmp_path / "disk").join(token_of(fleet), "torchrun") as machine:
+    with set_up.rent(tmp_path / "disk", "torchrun") as machine:
         port = f"--master-port={free_ports(1)[0]}"
         machine.start("ranks", [*torchrun, port, SCRIPTS / "plain.py", machine.outputs, ENDLESS, 0.2])
         machine.heard(r"(?s)begins at.*begins at")
@@ -164,7 +166,7 @@ def test_the_workers_of_torchrun_save_on_a_notice(fleet: LocalFleet, tmp_path: P
         assert machine.wait() == 75, machine.said()
         assert machine.said().count("weights") == 2
         step = max(int(path.stem[5:]) for path in machine.outputs.glob("step-*"))
-        assert listed(fleet, "ranks", "preempted")["step"] == step
+        assert listed(set_up, "ranks", "preempted")["step"] == step
 
 
 def test_a_laptop_that_only_dials_out_keeps_the_run_of_a_rented_machine(tmp_path: Path) -> None:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from node.ipc.client import Client
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED
-from tests.support.agents import running
-from tests.support.rented import KEEPERS, Machine, token_of
+from tests.support.set_ups import SetUp, set_ups
 
 # Follows the file `plan`, so that the command line stays the same. `name@seconds` saves with a wrong clock.
 TRAINER = """
@@ -38,15 +35,10 @@ sys.exit(3)
 """
 
 
-@pytest.fixture(scope="module")
-def joined(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    with running(KEEPERS) as fleet, Machine(tmp_path_factory.mktemp("disk")).join(token_of(fleet), "gpu") as machine:
-        yield machine
-
-
 class Run:
-    def __init__(self, machine: Machine, top: Path) -> None:
-        self._machine = machine
+    def __init__(self, set_up: SetUp, top: Path) -> None:
+        self._set_up = set_up
+        self._machine = set_up.machine
         self._top = top
 
     def attempt(self, plan: str, *options: str, home: str = "a") -> str:
@@ -64,16 +56,17 @@ class Run:
 
     def kept(self, rule: str) -> list[str]:
         """Return the checkpoints of the snapshots that a rule keeps."""
-        with Client(self._machine.data) as client:
-            return [row["checkpoint"] for row in client.ask("snapshots", name=self._top.name) if row["rule"] == rule]
+        rows = self._set_up.snapshots(self._machine, self._top.name)
+        return [row["checkpoint"] for row in rows if row["rule"] == rule]
 
 
 @pytest.fixture
-def run(joined: Machine, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    return Run(joined, tmp_path_factory.mktemp("run"))
+def run(set_up: SetUp, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return Run(set_up, tmp_path_factory.mktemp("run"))
 
 
 @pytest.mark.parametrize("homes", ["aaaa", "abcd"])
+@set_ups(ci="fleet")
 def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, homes: str) -> None:
     run.attempt("ckpt_2.pt@9000 ckpt_4.pt@9000", home=homes[0])
     said = run.attempt("<ckpt_4.pt ckpt_2.pt@-9000 ckpt_3.pt@-9000", home=homes[1])
@@ -95,6 +88,7 @@ def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, 
         ("ckpt_2.pt ckpt_4.pt", "<ckpt_4.pt -ckpt_4.pt", "ckpt_4.pt"),
     ],
 )
+@set_ups(ci="fleet")
 def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
     run: Run, first: str, second: str, loaded: str
 ) -> None:
@@ -108,6 +102,7 @@ def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
 @pytest.mark.parametrize(
     "plan", ["<s/ckpt_2.pt s/ckpt_1.pt", "<first/ckpt_9.pt s/ckpt_1.pt", "s/ckpt_1.pt <s/ckpt_4.pt s/ckpt_3.pt"]
 )
+@set_ups(ci="fleet")
 def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: Run, plan: str) -> None:
     run.attempt("first/ckpt_9.pt@-9 s/ckpt_2.pt s/ckpt_4.pt")
     assert "--rollback" in run.attempt(plan)
@@ -115,6 +110,7 @@ def test_a_restart_that_reads_old_checkpoints_does_not_displace_the_newest(run: 
     assert "s/ckpt_4.pt" in run.kept("protected")
 
 
+@set_ups(ci="fleet")
 def test_the_agent_follows_the_checkpoints_that_the_user_selects(run: Run) -> None:
     run.attempt("net_2.pt games_90.pt", "--checkpoints", "net_*")
     said = run.attempt("<net_2.pt net_3.pt games_1.pt", "--checkpoints", "net_*")
@@ -123,6 +119,7 @@ def test_the_agent_follows_the_checkpoints_that_the_user_selects(run: Run) -> No
     assert run.kept("current") == ["net_3.pt"]
 
 
+@set_ups(ci="fleet")
 def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) -> None:
     run.attempt("ckpt_4.pt")
     said = run.attempt(f"!{DECLINED} ckpt_1.pt")
@@ -132,12 +129,14 @@ def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) ->
 
 
 @pytest.mark.parametrize("earlier_call", ["", "<last.ckpt"])
+@set_ups(ci="fleet")
 def test_a_declined_checkpoint_is_kept_when_it_is_overwritten(run: Run, earlier_call: str) -> None:
     run.attempt("last.ckpt")
     run.attempt(f"{earlier_call} !{DECLINED} train last.ckpt")
     assert "last.ckpt" in run.kept("protected")
 
 
+@set_ups(ci="fleet")
 def test_a_checkpoint_that_the_command_reads_and_overwrites_is_kept_without_a_warning(run: Run) -> None:
     run.attempt("last.ckpt", "--keep-last", "1")
     assert "warning" not in run.attempt("<last.ckpt last.ckpt", "--keep-last", "1")

@@ -8,15 +8,14 @@ import shlex
 import signal
 import sys
 import zipfile
-from collections.abc import Iterator
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
-from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.agents import running
 from tests.support.error_codes import printed_code
 from tests.support.rented import KEEPERS, Machine, token_of
+from tests.support.set_ups import set_ups
 
 # Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
 TRAINER = """
@@ -46,16 +45,9 @@ with Client(Path(os.environ["SPORE_DIR"])) as client:
 """
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running(KEEPERS) as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
-def machine(fleet, tmp_path_factory) -> Iterator[Machine]:
-    with Machine(tmp_path_factory.mktemp("machine") / "disk").join(token_of(fleet), "gpu") as joined:
-        yield joined
+@pytest.fixture
+def machine(set_up) -> Machine:
+    return set_up.machine
 
 
 def train(machine, name, saves, *options, resume=False, size=1_000):
@@ -78,20 +70,24 @@ def listed(machine, name):
         return client.ask("snapshots", name=name)
 
 
-def known_everywhere(fleet, machine, name):
-    ids = [row["snapshot"] for row in listed(machine, name)]
+def known_everywhere(set_up, machine, name):
+    ids = [row["snapshot"] for row in set_up.snapshots(machine, name)]
 
     def is_known():
-        return all([row["snapshot"] for row in fleet.ask(node, "snapshots", name=name)] == ids for node in KEEPERS)
+        return all(
+            [row["snapshot"] for row in set_up.fleet.ask(node, "snapshots", name=name)] == ids
+            for node in set_up.members
+        )
 
-    fleet.until(is_known, "the keepers list the same snapshots", GENEROUS_SECONDS)
+    machine.until(is_known, "the members list the same snapshots")
 
 
 def step_in(folder):
     return int(zipfile.ZipFile(folder / "ckpt.pt").read("step"))
 
 
-def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression(fleet, machine):
+@set_ups(ci="fleet")
+def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression(set_up, machine):
     in_directory(machine, "settings")
     command = [sys.executable, "-c", SAVES_SETTINGS + TRAINER, machine.outputs, "settings"]
     (machine.outputs.parent / "plan").write_text("1 10")
@@ -103,15 +99,16 @@ def test_settings_that_are_saved_before_the_checkpoint_is_read_are_no_regression
         assert ("without reading" in machine.said()) is warns
 
 
-def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the_first_save(fleet, tmp_path):
-    with Machine(tmp_path / "disk").join(token_of(fleet), "restarted") as machine:
+@set_ups(ci="fleet", without="to")
+def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the_first_save(set_up, tmp_path):
+    with set_up.rent(tmp_path / "disk", "restarted") as machine:
         (machine.outputs.parent / "plan").write_text("2 10")
         go = machine.outputs.parent / "go"
         wait = f"import os, time\nprint('waits', flush=True)\nwhile not os.path.exists({str(go)!r}): time.sleep(0.05)"
         command = [sys.executable, "-c", wait + TRAINER, machine.outputs, "unseen"]
         go.touch()
         assert machine.run("unseen", command) == 3, machine.said()
-        best = listed(machine, "unseen")[0]["snapshot"]
+        best = set_up.snapshots(machine, "unseen")[0]["snapshot"]
         go.unlink()
         machine.start("unseen", command).heard("waits")
         machine.agent.kill()
@@ -120,65 +117,76 @@ def test_a_restart_from_zero_is_protected_although_the_agent_restarts_before_the
         machine.start_agent()
         go.touch()
         assert machine.wait() == 3, machine.said()
-        assert next(row for row in listed(machine, "unseen") if row["snapshot"] == best)["rule"] == "protected"
+        assert (
+            next(row for row in set_up.snapshots(machine, "unseen") if row["snapshot"] == best)["rule"] == "protected"
+        )
 
 
-def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(fleet, machine):
+@set_ups(ci="fleet")
+def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_up, machine):
     in_directory(machine, "zero")
     assert "warning" not in train(machine, "zero", 6)
     assert "warning" not in train(machine, "zero", 2, resume=True)
-    before = listed(machine, "zero")
+    before = set_up.snapshots(machine, "zero")
     train(machine, "zero", 0)
-    assert listed(machine, "zero") == before  # an unchanged directory gives no snapshot
+    assert set_up.snapshots(machine, "zero") == before  # an unchanged directory gives no snapshot
 
     said = train(machine, "zero", 5)
     assert "saved without reading the restored checkpoint" in said
     (command,) = re.findall(r"stop this run and use: (.*)", said)
-    (row,) = (row for row in listed(machine, "zero") if "without reading" in row["kept"])
+    (row,) = (row for row in set_up.snapshots(machine, "zero") if "without reading" in row["kept"])
     assert (row["snapshot"], round((row["kept_until"] - row["time"]) / 86_400)) == (before[0]["snapshot"], 7)
-    known_everywhere(fleet, machine, "zero")
-    assert row["snapshot"] in fleet.spore("keeper-1", "restore", "zero", "--list").stdout
+    known_everywhere(set_up, machine, "zero")
+    assert row["snapshot"] in set_up.spore("restore", "zero", "--list").stdout
 
     assert machine.spore(*shlex.split(command)[1:]) == 0, machine.said()
     assert step_in(machine.outputs) == 8
-    assert "a user went back to it" in listed(machine, "zero")[0]["kept"]
+    assert "a user went back to it" in set_up.snapshots(machine, "zero")[0]["kept"]
     assert "begins at 8\n" in train(machine, "zero", 1, resume=True)
-    log = (machine.data / "agent.log").read_text()
+    log = (machine.node_of("zero") / "agent.log").read_text()
     assert "snapshot_protected" in log
     assert "snapshot_retired" in log
 
 
-def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(fleet, machine, tmp_path):
+@set_ups(ci="fleet")
+def test_a_hold_from_another_node_keeps_a_snapshot_until_it_is_released(set_up, machine, tmp_path):
     in_directory(machine, "held")
     train(machine, "held", 2, "--keep-last", 1)
-    known_everywhere(fleet, machine, "held")
-    held = json.loads(fleet.spore("keeper-2", "restore", "held", "--hold", "paper", "--json").stdout)["snapshot"]
+    known_everywhere(set_up, machine, "held")
+    held = json.loads(set_up.spore("restore", "held", "--hold", "paper", "--json").stdout)["snapshot"]
     train(machine, "held", 3, resume=True)
-    assert [row["hold"] for row in listed(machine, "held")] == ["", "paper"]
-    fleet.spore("keeper-1", "restore", "held", str(tmp_path / "then"), "--snapshot", held)
+    assert [row["hold"] for row in set_up.snapshots(machine, "held")] == ["", "paper"]
+    set_up.spore("restore", "held", str(tmp_path / "then"), "--snapshot", held)
     assert step_in(tmp_path / "then") == 2
-    fleet.spore("keeper-1", "restore", "held", "--release", "paper")
+    set_up.spore("restore", "held", "--release", "paper")
     train(machine, "held", 1, resume=True)
-    assert [row["rule"] for row in listed(machine, "held")] == ["current", "protected", "protected"]  # two starts
+    assert [row["rule"] for row in set_up.snapshots(machine, "held")] == [
+        "current",
+        "protected",
+        "protected",
+    ]  # two starts
 
 
-def test_a_name_is_not_taken_silently(fleet, machine, tmp_path):
+@set_ups(ci="fleet", without="to")
+def test_a_name_is_not_taken_silently(set_up, machine, tmp_path):
     in_directory(machine, "alice")
     alice = machine.outputs
     machine.start("shared", ["sh", "-c", "echo alice >$0/result; echo started; exec sleep 600", alice]).heard("started")
-    machine.until(lambda: any(row["files"] and row["durable"] for row in listed(machine, "shared")), "it is durable")
-    known_everywhere(fleet, machine, "shared")
+    machine.until(
+        lambda: any(row["files"] and row["durable"] for row in set_up.snapshots(machine, "shared")), "it is durable"
+    )
+    known_everywhere(set_up, machine, "shared")
     copy = tmp_path / "copy"
-    fleet.spore("keeper-1", "restore", "shared", str(copy))
-    refused = fleet.spore("keeper-1", "watch", str(copy), "--name", "shared", check=False)
+    set_up.spore("restore", "shared", str(copy))
+    refused = set_up.spore("watch", str(copy), "--name", "shared", check=False)
     assert (refused.returncode, printed_code(refused.stderr)) == (1, "conflict")
     assert "is live on gpu" in refused.stderr
-    assert fleet.ask("keeper-1", "watch", path=str(copy))["name"] == "copy"
-    fleet.ask("keeper-1", "unwatch", name="copy")
+    assert set_up.fleet.ask(set_up.members[-1], "watch", path=str(copy))["name"] == "copy"
+    set_up.fleet.ask(set_up.members[-1], "unwatch", name="copy")
     assert (
         "is live on gpu"
-        in fleet.spore(
-            "keeper-1", "restore", "shared", "--rollback", listed(machine, "shared")[0]["snapshot"], check=False
+        in set_up.spore(
+            "restore", "shared", "--rollback", set_up.snapshots(machine, "shared")[0]["snapshot"], check=False
         ).stderr
     )
     machine.process.send_signal(signal.SIGTERM)
@@ -187,7 +195,7 @@ def test_a_name_is_not_taken_silently(fleet, machine, tmp_path):
     in_directory(machine, "bob")
     said = train(machine, "shared", 2, "--keep-last", 1)
     assert f"shared was last written in {alice} on gpu, with another command line (sh" in said
-    assert [row["path"] for row in listed(machine, "shared") if row["rule"] == "protected"] == [str(alice)]
+    assert [row["path"] for row in set_up.snapshots(machine, "shared") if row["rule"] == "protected"] == [str(alice)]
 
 
 def test_old_history_makes_room_for_the_newest_save(tmp_path):

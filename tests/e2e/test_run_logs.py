@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,39 +13,39 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.run.command.output.recorder import Sender, Target
 from protocol.streams.output import SESSION_BYTES_MAX, SESSIONS_MAX
-from tests.support.agents import GENEROUS_SECONDS, lines, running
+from tests.support.agents import GENEROUS_SECONDS, lines
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.rented import KEEPERS, ROOT, SPORE, Machine, token_of
+from tests.support.rented import ROOT, SPORE, Machine
+from tests.support.set_ups import SetUp, set_ups
 
 pytestmark = pytest.mark.processes
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running(KEEPERS) as started:
-        yield started
+@pytest.fixture
+def fleet(started_set_ups) -> LocalFleet:
+    return started_set_ups("fleet").fleet
 
 
 def shown(fleet: LocalFleet, run: str, ending: str, *options: str) -> str:
     def text() -> str:
-        printed = fleet.spore("keeper-2", "logs", run, *options, check=False).stdout
+        printed = fleet.spore(max(fleet.nodes), "logs", run, *options, check=False).stdout
         return printed if printed.endswith(ending) else ""
 
     return str(fleet.until(text, f"the output ends with {ending!r}", GENEROUS_SECONDS))
 
 
-def test_output_outlives_its_machine_and_is_followed_across_a_move(fleet: LocalFleet, tmp_path: Path) -> None:
-    token = token_of(fleet)
+@set_ups(ci="fleet", without="to")
+def test_output_outlives_its_machine_and_is_followed_across_a_move(set_up: SetUp, tmp_path: Path) -> None:
     printing = r"echo x >$0/a; printf '\033[31mone\033[0m\n\r1%%\r2%%\n'; echo two >&2; printf bar; exec sleep 600"
-    with Machine(tmp_path / "1").join(token, "first") as first, Machine(tmp_path / "2").join(token, "next") as second:
+    with set_up.rent(tmp_path / "1", "first") as first, set_up.rent(tmp_path / "2", "next") as second:
         first.start("moving", ["sh", "-c", printing, first.outputs]).heard("bar")
-        shown(fleet, "moving", "bar\n")
-        words = fleet.command("keeper-2", "logs", "moving", "--follow")
+        shown(set_up.fleet, "moving", "bar\n")
+        words = set_up.command("logs", "moving", "--follow")
         with subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as follower:
             try:
                 assert follower.stdout.readline().startswith("spore: moving on first, from ")
                 first.destroy()
-                assert shown(fleet, "moving", "bar\n") == "one\n2%\ntwo\nbar\n"
+                assert shown(set_up.fleet, "moving", "bar\n") == "one\n2%\ntwo\nbar\n"
                 assert second.run("moving", ["sh", "-c", "echo x >$0/b; echo three", second.outputs]) == 0
                 followed = follower.stdout.read().splitlines()
             finally:
@@ -55,28 +54,31 @@ def test_output_outlives_its_machine_and_is_followed_across_a_move(fleet: LocalF
         assert followed[3].startswith("spore: moving on next, from ")
         assert sorted(path.name for path in second.outputs.iterdir() if path.name != "a") == ["b"]
         assert second.run("moving", ["echo", "secret"], "--again", "--no-log") == 0
-        (row,) = fleet.ask("keeper-2", "runs", name="moving")
+        (row,) = set_up.fleet.ask(set_up.members[-1], "runs", name="moving")
         assert [attempt["command"][:5] for attempt in row["attempts"]] == ["sh -c", "sh -c", ""]
-    assert shown(fleet, "moving", "with 0\n", "-n", "3") == "two\nbar\nthree\nspore: the command exited with 0\n"
-    assert "spore-output" not in fleet.spore("keeper-2", "ls").stdout + fleet.spore("keeper-2", "watch").stdout
+    assert shown(set_up.fleet, "moving", "with 0\n", "-n", "3") == "two\nbar\nthree\nspore: the command exited with 0\n"
+    assert "spore-output" not in set_up.spore("ls").stdout + set_up.spore("watch").stdout
 
-    fleet.spore("keeper-2", "rm", "watch/moving", "--yes")
-    assert fleet.spore("keeper-2", "logs", "moving", check=False).returncode == 1
-    fleet.spore("keeper-2", "undelete", "watch/moving")
-    shown(fleet, "moving", "with 0\n")
+    set_up.spore("rm", "watch/moving", "--yes")
+    assert set_up.spore("logs", "moving", check=False).returncode == 1
+    set_up.spore("undelete", "watch/moving")
+    shown(set_up.fleet, "moving", "with 0\n")
 
 
-def test_a_guests_traceback_is_kept_and_its_merges_are_no_regression(fleet: LocalFleet, tmp_path: Path) -> None:
+@set_ups(ci="fleet", without="to")
+def test_a_guests_traceback_is_kept_and_its_merges_are_no_regression(set_up: SetUp, tmp_path: Path) -> None:
     arguments = ("token", "--guest", "--write", "rented/*")
-    token = fleet.until(lambda: fleet.spore("keeper-1", *arguments, check=False).stdout, "a guest token").strip()
+    token = set_up.fleet.until(
+        lambda: set_up.fleet.spore(set_up.members[0], *arguments, check=False).stdout, "a guest token"
+    ).strip()
     with Machine(tmp_path / "guest").join(token, "guest") as guest:
         script = "echo x >$0/a; for n in 1 2 3; do echo $n; sleep 1; done; echo Traceback >&2; exit 3"
         assert guest.run("rented", ["sh", "-c", script, guest.outputs]) == 3, guest.said()
         assert guest.run("rented", ["sh", "-c", script, guest.outputs]) == 3, guest.said()
         assert guest.spore("logs", "rented") == 0
         assert guest.said().count("Traceback") == 3
-    assert shown(fleet, "rented", "with 3\n") == "1\n2\n3\nTraceback\nspore: the command exited with 3\n" * 2
-    assert not [line for node in KEEPERS for line in lines(fleet, node) if "spore-output" in line]
+    assert shown(set_up.fleet, "rented", "with 3\n") == "1\n2\n3\nTraceback\nspore: the command exited with 3\n" * 2
+    assert not [line for node in set_up.members for line in lines(set_up.fleet, node) if "spore-output" in line]
 
 
 def test_each_host_has_the_output_of_all_its_ranks(fleet: LocalFleet, tmp_path: Path) -> None:

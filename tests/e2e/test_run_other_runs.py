@@ -9,27 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
 from node.watch.private_directory import private_directory
 from tests.e2e.test_run_local_files import kill
-from tests.support.agents import running
-from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.rented import Machine, token_of
+from tests.support.rented import Machine
+from tests.support.set_ups import SetUp, set_ups
 from tests.support.trees import safetensors, write
 
 UNFINISHED = 3
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running({"keeper": {}}) as started:
-        yield started
-
-
 @pytest.fixture
-def machine(fleet: LocalFleet, tmp_path: Path) -> Iterator[Machine]:
+def machine(set_up: SetUp, tmp_path: Path) -> Iterator[Machine]:
     with Machine(tmp_path / "disk") as new:
-        yield new.join(token_of(fleet), f"gpu-{os.urandom(4).hex()}")
+        yield set_up.join(new, f"gpu-{os.urandom(4).hex()}")
 
 
 def train(machine: Machine, name: str, *options: object, file: str = "walkers.xyz") -> int:
@@ -43,16 +35,18 @@ def assert_refused(machine: Machine, name: str, owner: str, *options: object) ->
     assert f"has files of the {owner}," in machine.said()
 
 
+@set_ups(ci="home")
 def test_runs_alternate_in_a_directory_only_through_a_restore(machine: Machine) -> None:
     save = write(machine.outputs / "walkers.xyz", b"bare\n")
     assert train(machine, "high") == UNFINISHED, machine.said()
     assert_refused(machine, "low", "run high", "--force")
-    assert machine.spore("restore", "high", machine.outputs) == 0
+    assert machine.spore("restore", "high", machine.outputs, *machine.to) == 0
     assert train(machine, "low") == UNFINISHED, machine.said()
     assert_refused(machine, "high", "run low")
     assert save.read_text().split() == ["bare", "high", "low"]
 
 
+@set_ups(ci="home")
 def test_a_base_model_and_logs_belong_to_no_run_but_saves_in_any_directory_do(machine: Machine) -> None:
     write(machine.outputs / "base.safetensors", safetensors(b"base"))
     further = machine.outputs.with_name("further")
@@ -63,53 +57,47 @@ def test_a_base_model_and_logs_belong_to_no_run_but_saves_in_any_directory_do(ma
 
 
 @pytest.mark.soak
-def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(
-    fleet: LocalFleet, machine: Machine
-) -> None:
+@set_ups(ci="home")
+def test_the_saves_of_a_killed_attempt_stay_its_own_with_a_new_data_directory(set_up: SetUp, machine: Machine) -> None:
     script = 'echo unsent >"$0/walkers.xyz"; echo saved; exec sleep 600'
     machine.start("killed", ["sh", "-c", script, machine.outputs]).heard("saved")
     kill(machine)
     shutil.rmtree(machine.data)
-    machine.join(token_of(fleet), "new-container")
+    set_up.join(machine, "new-container")
     assert_refused(machine, "next", "run killed")
     assert (machine.outputs / "walkers.xyz").read_text() == "unsent\n"
 
 
 @pytest.mark.soak
+@set_ups(ci="home")
 def test_the_saves_of_a_release_without_records_are_recognized(machine: Machine) -> None:
     assert train(machine, "old") == UNFINISHED, machine.said()
-    shutil.rmtree(private_directory(machine.outputs, machine.data))
+    shutil.rmtree(private_directory(machine.outputs, machine.node_of("old")))
     for name in os.listxattr(machine.outputs):
         os.removexattr(machine.outputs, name)
     assert_refused(machine, "new", "run old")
     assert train(machine, "old") == UNFINISHED, machine.said()
 
 
-def test_the_saves_of_a_deleted_run_are_not_inherited(machine: Machine) -> None:
+@set_ups(ci="fleet")
+def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
-    assert machine.spore("rm", "watch/gone", "--yes") == 0, machine.said()
+    set_up.spore("rm", "watch/gone", "--yes")
     assert_refused(machine, "other", "run gone")
     assert_refused(machine, "gone", "deleted run gone")
     (machine.outputs / "walkers.xyz").unlink()
     assert [train(machine, "gone"), train(machine, "gone")] == [UNFINISHED] * 2, machine.said()
 
 
-@pytest.mark.soak
-def test_runs_in_a_bucket_know_each_others_saves(store: Store, tmp_path: Path) -> None:
-    to = ("--to", f"{store.new_bucket()}/runs")
-    with Machine(tmp_path / "disk", store.env) as machine:
-        assert train(machine, "high", *to) == UNFINISHED, machine.said()
-        assert_refused(machine, "low", "run high", *to)
-        assert machine.spore("restore", "high", machine.outputs, *to) == 0
-        assert train(machine, "low", *to) == UNFINISHED, machine.said()
-
-
-def test_the_command_lists_only_its_own_files(fleet: LocalFleet, machine: Machine, tmp_path: Path) -> None:
+@set_ups(ci="home", without="to")
+def test_the_command_lists_only_its_own_files(set_up: SetUp, machine: Machine, tmp_path: Path) -> None:
     project = machine.outputs.parent
     for path in ("train.py", "data.h5~incomplete"):
         write(tmp_path / "code" / path, b"new")
-    fleet.ask("keeper", "watch", path=str(tmp_path / "code"), name="code")
-    fleet.until(lambda: fleet.ask("keeper", "watches")[0]["files"] == 2, "the code has a snapshot")
+    set_up.fleet.ask(set_up.members[-1], "watch", path=str(tmp_path / "code"), name="code")
+    set_up.fleet.until(
+        lambda: set_up.fleet.ask(set_up.members[-1], "watches")[0]["files"] == 2, "the code has a snapshot"
+    )
     kept = ("train.py", ".spore-aside/1/a", "outputs/.spore-aside/1/b", "outputs/in/.checkpoint-9~incomplete/c")
     unneeded = (".spore-restore/selected/d", "outputs/.spore-aside/host-1", "outputs/.spore-host")
     for path in (*kept, *unneeded):

@@ -7,17 +7,16 @@ import shlex
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, free_ports
+from node.demo.local_fleet import free_ports
 from node.ipc.client import Client
-from tests.support.agents import running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
-from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
+from tests.support.rented import TRAINER_PYTHON, Machine
+from tests.support.set_ups import SetUp, set_ups
 
 SAVE = "echo $$ >$0/ckpt-{}.pt"
 # Reads the checkpoint that its arguments name, and saves the next step.
@@ -31,22 +30,10 @@ sys.exit(3)
 """
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running(KEEPERS) as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
-def joined(fleet: LocalFleet, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
-    with Machine(tmp_path_factory.mktemp("disk")).join(token_of(fleet), "rented") as machine:
-        yield machine
-
-
 @pytest.fixture
-def machine(joined: Machine, tmp_path: Path) -> Machine:
-    joined.outputs = tmp_path / "outputs"
-    return joined
+def machine(set_up: SetUp, tmp_path: Path) -> Machine:
+    set_up.machine.outputs = tmp_path / "outputs"
+    return set_up.machine
 
 
 def shell(machine: Machine, script: str, *arguments: object) -> list[object]:
@@ -57,6 +44,7 @@ def events_in(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
+@set_ups(ci="to")
 def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(machine: Machine, tmp_path: Path) -> None:
     command, file = [sys.executable, "-c", TRAIN, machine.outputs], tmp_path / "events"
     options = ("--resume-args", "--from {path} 'step {step}'", "--checkpoints", "*.dump", "--require-resume")
@@ -71,6 +59,7 @@ def test_the_arguments_name_the_selected_checkpoint_and_its_read_is_reported(mac
     assert (events[-1]["bytes"], ended["state"], ended["exit_code"]) == (1, "failed", 3)
 
 
+@set_ups(ci="home")
 def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_checkpoint(machine: Machine) -> None:
     """On tmpfs, as on overlayfs, each full scan of the agent opens the files."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
@@ -79,7 +68,7 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         assert machine.run("over", shell(machine, first)) == 3, machine.said()
         script = f"cat $0/step-5/state.json; until [ -e $0/../go ]; do sleep 0.1; done; {SAVE.format(1)}; exec sleep 30"
         machine.start("over", shell(machine, script), "--require-resume").heard("{}")
-        with Client(machine.data) as client:
+        with Client(machine.node_of("over")) as client:
             client.ask("snapshot", name="over")
         Path(memory, "go").touch()
         assert machine.wait() == 1, machine.said()
@@ -89,6 +78,7 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         assert "as in --resume-args" in machine.said()
 
 
+@set_ups(ci="home")
 def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: Machine) -> None:
     first = "mkdir $0/step-5; echo 5 | tee $0/step-5/model.pt >$0/step-5/optimizer.pt; exit 3"
     assert machine.run("rewritten", shell(machine, first)) == 3, machine.said()
@@ -97,6 +87,7 @@ def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: 
     assert "resumed from" not in machine.said()
 
 
+@set_ups(ci="home")
 def test_workers_that_torchrun_restarts_get_the_current_checkpoint(machine: Machine, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(f"import os; print('from', os.environ.get('SPORE_RESUME_FROM')){TRAIN}")
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--max-restarts=2", "--master-addr=127.0.0.1"]
@@ -106,6 +97,7 @@ def test_workers_that_torchrun_restarts_get_the_current_checkpoint(machine: Mach
     assert f"from {last}\narguments ['--from', '{last}']" in machine.said(), machine.said()
 
 
+@set_ups(ci="home")
 def test_neither_an_empty_directory_nor_a_symlink_is_called_safe(machine: Machine, tmp_path: Path) -> None:
     assert machine.run("nothing", ["false"]) == 1
     assert "check that --dir is where the command saves" in machine.said()
@@ -122,7 +114,8 @@ def test_neither_an_empty_directory_nor_a_symlink_is_called_safe(machine: Machin
     assert "are safe" in machine.said()
 
 
-def test_every_directory_is_restored_and_deleted_with_the_run(fleet: LocalFleet, machine: Machine) -> None:
+@set_ups(ci="home", without="to")
+def test_every_directory_is_restored_and_deleted_with_the_run(set_up: SetUp, machine: Machine) -> None:
     first, second = machine.outputs, machine.outputs.with_name("more")
     script = shell(machine, 'echo "from $SPORE_RESUME_FROM"; echo a >>$0/a.log; echo b >>$1/last.pt; exit 3', second)
     for _ in range(2):
@@ -131,15 +124,20 @@ def test_every_directory_is_restored_and_deleted_with_the_run(fleet: LocalFleet,
         assert machine.run("both", script, "--dir", second) == 3, machine.said()
     assert ((first / "a.log").read_text(), (second / "last.pt").read_text()) == ("a\na\n", "b\nb\n")
     assert f"from {second}/last.pt" in machine.said()
-    assert "spore restore both/dir-more more" in fleet.spore("keeper-1", "restore", "both", f"{first}.2").stderr
-    fleet.spore("keeper-1", "rm", "watch/both", "--yes")
-    assert not [row for row in fleet.ask("keeper-1", "watches") if row["name"].startswith("both") and row["snapshots"]]
-    fleet.spore("keeper-1", "undelete", "watch/both")
-    fleet.spore("keeper-1", "restore", "both/dir-more", str(first.with_name("back")))
+    assert "spore restore both/dir-more more" in set_up.spore("restore", "both", f"{first}.2").stderr
+    set_up.spore("rm", "watch/both", "--yes")
+    assert not [
+        row
+        for row in set_up.fleet.ask(set_up.members[-1], "watches")
+        if row["name"].startswith("both") and row["snapshots"]
+    ]
+    set_up.spore("undelete", "watch/both")
+    set_up.spore("restore", "both/dir-more", str(first.with_name("back")))
     assert first.with_name("back").joinpath("last.pt").read_text() == "b\nb\n"
 
 
-def test_a_run_of_which_only_the_last_directory_was_stored_continues(machine: Machine) -> None:
+@set_ups(ci="home")
+def test_a_run_of_which_only_the_last_directory_was_stored_continues(set_up: SetUp, machine: Machine) -> None:
     """An older release ignored every `--dir` but the last."""
     top, last = machine.outputs, machine.outputs / "saves"
     script = ["sh", "-c", "echo b >>$0/b.log; exit 3", last]
@@ -151,8 +149,7 @@ def test_a_run_of_which_only_the_last_directory_was_stored_continues(machine: Ma
         assert machine.run("older", script, "--dir", last) == 3, machine.said()
         assert (last / "b.log").read_text() == "b\n" * count
         assert ("are safe" in machine.said()) == (first != top)
-    with Client(machine.data) as client:
-        assert client.ask("snapshots", name="older/dir-logs")
+    assert set_up.snapshots(machine, "older/dir-logs")
 
 
 def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
@@ -170,6 +167,7 @@ def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
         assert (tmp_path / folder / "b.log").read_text() == expected
 
 
+@set_ups(ci="home")
 def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: Path) -> None:
     """The trainer got SIGTERM from Slurm and exited 0. squeue lists the other jobs of an array too."""
     (tmp_path / "squeue").write_text("#!/bin/sh\necho '77   2026-03-01T12:00:00'; echo '7   N/A'\n")
@@ -179,6 +177,7 @@ def test_a_job_that_slurm_preempted_is_not_finished(machine: Machine, tmp_path: 
         assert machine.start("graceful", shell(machine, SAVE.format(job)), prefix=prefix).wait() == code
 
 
+@set_ups(ci="home")
 def test_a_command_may_delete_its_directory_after_a_success_but_not_move_it(machine: Machine) -> None:
     assert machine.run("tidy", shell(machine, f"{SAVE.format(1)}; rm -r $0"), "--wait", 0) == 0, machine.said()
     assert "tidy finished" in machine.said()
@@ -186,6 +185,7 @@ def test_a_command_may_delete_its_directory_after_a_success_but_not_move_it(mach
     assert machine.run("moved", shell(machine, f"{SAVE.format(1)}; mv $0 $0.final"), "--wait", 0) == 74
 
 
+@set_ups(ci="home")
 def test_a_trainer_may_refuse_an_existing_directory(machine: Machine) -> None:
     script = '[ "$2" = resume ] || mkdir $0 || exit 9; echo $1 >$0/$1; exit 3'
     options = ("--no-mkdir", "--resume-args", "resume")
@@ -197,6 +197,7 @@ def test_a_trainer_may_refuse_an_existing_directory(machine: Machine) -> None:
     assert len(machine.set_aside("train.log")) == 1
 
 
+@set_ups(ci="home")
 def test_a_directory_that_the_command_creates_is_no_replacement(machine: Machine) -> None:
     script = f"sleep 1; mkdir $0; {SAVE.format(1)}; sleep 1; {SAVE.format(1)}"
     assert machine.run("created", shell(machine, script), "--no-mkdir") == 0, machine.said()

@@ -48,6 +48,7 @@ class Machine:
             "HF_HUB_DISABLE_TELEMETRY": "1",
             **(env or {}),
         }
+        self.to: tuple[str, ...] = ()  # the option `--to` of each run
         self.process: subprocess.Popen[bytes]
         self._started: list[subprocess.Popen[bytes]] = []
         self._log = disk / "run.log"
@@ -75,7 +76,7 @@ class Machine:
     def start(self, name: str, command: Sequence[object], *options: object, prefix: Sequence[str] = ()) -> Machine:
         """Start `spore run` with an empty log."""
         self._log.write_text("")
-        words = ["run", "--name", name, "--dir", self.outputs, *options, "--", *command]
+        words = ["run", "--name", name, "--dir", self.outputs, *self.to, *options, "--", *command]
         self.process = self._spawn([*prefix, *SPORE, *map(str, words)], self._log)
         return self
 
@@ -100,9 +101,14 @@ class Machine:
             self._started.append(LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options))
         return self._started[-1]
 
+    def node_of(self, run: str) -> Path:
+        """Return the data directory of the agent that stores a run."""
+        return next(self.data.glob(f"runs/{run}-*")) if self.to else self.data
+
     def set_aside(self, pattern: str) -> list[Path]:
         """Return the matching paths that have been set aside from the run's directory."""
-        return list(private_directory(self.outputs, self.data).glob(f"*/{pattern}"))
+        places = {private_directory(self.outputs, data) for data in (self.data, *self.data.glob("runs/*"))}
+        return [path for place in places for path in place.glob(f"*/{pattern}")]
 
     def said(self) -> str:
         return self._log.read_text(errors="replace")
