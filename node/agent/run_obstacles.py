@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from node.agent.admission_status import rejection_reason
 from node.render.text import in_bytes, in_time
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.fleet import BANDWIDTH_VARIABLE, LIVE
+from protocol.fleet import BANDWIDTH_VARIABLE
 from protocol.runs import fit as run_fit
 from protocol.runs.progress import MOVING, Progress, why_share_is_blocked, why_waiting
 from protocol.runs.reports import Report
@@ -65,7 +65,7 @@ class Obstacles:
         if not why:
             return NO_REASON
         if why.code not in MOVING:
-            why = self._why_not_in_bucket() or why
+            why = self._backups.buckets.why_behind() or why
         if why.code not in MOVING:
             return why
         if limit := self._limits.delaying_any():
@@ -93,15 +93,6 @@ class Obstacles:
                 if is_stalled or why.code is Code.DISK_FULL:
                     return Reason(why.code, f"{path or 'the directory'} {why}")
         return NO_REASON
-
-    def _why_not_in_bucket(self) -> Reason:
-        """Return the state of the upload to a bucket that can take the place of the other nodes, if there is one."""
-        buckets = self._backups.buckets.each
-        states = [uploads.facts() for storage, uploads in buckets.items() if storage.schedule == LIVE]
-        for facts in states:
-            if not facts["why"]:
-                return Reason(Code.IN_PROGRESS, f"the upload to {facts['url']} has not finished")
-        return Reason(Code.BUCKET_ERROR, f"{states[0]['url']}: {states[0]['why']}") if states else NO_REASON
 
     def about_limit(self, report: Report, hosts: int) -> str:
         """Return advice if the default limit keeps saves from being uploaded as fast as they come."""

@@ -137,6 +137,14 @@ class Buckets:
         meant = [record, *(v for v in versions if v.origin == record.origin and v.order > record.order)]
         return [storage.url for storage, uploads in self.each.items() if any(map(uploads.has, meant))]
 
+    def why_behind(self) -> Reason:
+        """Return the state of the upload to a bucket that can take the place of the other nodes, if there is one."""
+        states = [uploads.facts() for uploads in self.each.values() if uploads.live]
+        for facts in states:
+            if not facts["why"]:
+                return Reason(Code.IN_PROGRESS, f"the upload to {facts['url']} has not finished")
+        return Reason(Code.BUCKET_ERROR, f"{states[0]['url']}: {states[0]['why']}") if states else NO_REASON
+
     def taking(self, record: Record) -> list[Uploads]:
         return [uploads for uploads in self.each.values() if uploads.path_of(record) is not None]
 

@@ -225,13 +225,14 @@ class Uploads:
     def facts(self) -> BucketStatus:
         """Return the bucket's fields for `spore status`."""
         waiting = [item.record.size for item in self.backlog.items.values() if item.path] + self.streams.behind()
+        failures = (item.why for item in self.backlog.items.values() if item.failures)
         failing = {node: each.why for node, each in sorted(self.uploader_set.attempts.items()) if each.state == FAILED}
         return {
             "url": self.storage.url,
             "waiting": {"artifacts": len(waiting), "bytes": sum(waiting)},
             "sent": {"artifacts": self.files, "bytes": self.size_bytes},
             "sent_bytes": self.sending.control.sent_bytes,
-            "why": self.trouble or next((i.why for i in self.backlog.items.values() if i.failures), ""),
+            "why": self.trouble or next(failures, "") or self.streams.failure(),
             "uploaders": len(self.uploader_set.able),
             "failing": dict(list(failing.items())[:NAMED_MAX]),
         }

@@ -192,6 +192,8 @@ class WatchHandler:
 
     def _why_not_durable(self, index: Record) -> Reason:
         backlog = self.agent.core.backlog
+        if backlog.is_alone and (why := self.agent.external.buckets.why_behind()):
+            return why
         for record in self.agent.core.streams.whole(index) or ():
             if (pending := backlog.open.get(record.key)) is not None:
                 return self._with_remedy(backlog.why(pending, backlog.pool_of(record)))

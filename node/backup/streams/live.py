@@ -108,6 +108,7 @@ class Tracked:
     paced_until: float = 0.0
     plain: plain_files.Staleness = field(default_factory=plain_files.Staleness)
     running: bool = False
+    failure: Reason = NO_REASON  # why the last pass failed
     wake: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -180,6 +181,10 @@ class BucketStreams:
         """Return, for each stream that awaits or runs a pass, the size of its newest record."""
         return [each.newest.size if each.newest else 0 for each in self._streams.values() if each.running]
 
+    def failure(self) -> Reason:
+        """Return why the passes of some stream keep failing, or NO_REASON."""
+        return next((each.failure for each in self._streams.values() if each.running and each.failure), NO_REASON)
+
     def own_unsent(self) -> list[Record]:
         """Return this node's holds and leases that await a pass, and its retirements of streams that it has deleted."""
         keys = [key for each in self._streams.values() if self._is_deleted(each) for key in each.retirements]
@@ -209,6 +214,7 @@ class BucketStreams:
             try:
                 async with self._slots:
                     finished = await self._pass(tracked, step, changed[1])
+                tracked.failure = NO_REASON
                 failures = 0 if finished else failures + 1
             except (BucketError, StoreError, OSError) as error:
                 failures += 1
@@ -273,6 +279,8 @@ class BucketStreams:
             await _nap(tracked, min(left_seconds, IDLE_POLL_SECONDS))
 
     def _failed(self, tracked: Tracked, error: Exception, failures: int) -> None:
+        if failures > 1:  # one failure is usual when a snapshot is pruned during its upload
+            tracked.failure = reason_of(error)
         for item in tracked.asked.values():
             item.failures, item.why = item.failures + 1, reason_of(error)
         self._uploads.on_error(error)
