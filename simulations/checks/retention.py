@@ -46,7 +46,8 @@ class History:
     def needed(self, record: Record) -> int:
         kind = self.kind(record.name)
         policy = self.fleet.min_copies(kind, record.origin) if kind else self.fleet.routing.min_copies
-        pair = len(self.stores) == 2 and not self.fleet.states_min_copies(kind, record.origin)
+        others = len(self.fleet.hosts) - (record.origin in self.fleet.hosts)  # guests store nothing for others
+        pair = others == 1 and not self.fleet.states_min_copies(kind, record.origin)
         return max(1 if pair else policy, record.copies_asked)
 
     def copies(self, record: Record) -> int:

@@ -38,7 +38,7 @@ sys.exit(3)
 class Run:
     def __init__(self, set_up: SetUp, top: Path) -> None:
         self._set_up = set_up
-        self._machine = set_up.machine
+        self._machine = set_up.shared()
         self._top = top
 
     def attempt(self, plan: str, *options: str, home: str = "a") -> str:

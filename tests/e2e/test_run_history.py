@@ -47,7 +47,7 @@ with Client(Path(os.environ["SPORE_DIR"])) as client:
 
 @pytest.fixture
 def machine(set_up) -> Machine:
-    return set_up.machine
+    return set_up.shared()
 
 
 def train(machine, name, saves, *options, resume=False, size=1_000):

@@ -15,29 +15,23 @@ from typing import Any
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet
 from node.run.hosts.restored_saves import RunSaves
 from node.run.hosts.saves import Saves
 from storage.snapshots.entries import RESTORING
-from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.agents import GENEROUS_SECONDS
 from tests.support.checkpoints import saved
 from tests.support.folders import read_folder, write_folder
 from tests.support.layouts import LAYOUTS, Files
 from tests.support.rented import ROOT, SPORE, Machine
+from tests.support.set_ups import SetUp, set_ups
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, set_ups(ci="fleet", without="to")]
 WAITING = "echo started; exec sleep 600"
 
 
-@pytest.fixture(scope="module")
-def fleet() -> Iterator[LocalFleet]:
-    with running({"keeper": {"provider": "one"}, "a": {"ephemeral": True}, "b": {"ephemeral": True}}) as started:
-        yield started
-
-
 @pytest.fixture
-def hosts(fleet: LocalFleet, tmp_path: Path) -> Iterator[list[Machine]]:
-    a, b = ({"SPORE_DIR": str(fleet.nodes[node].folder)} for node in "ab")
+def hosts(set_up: SetUp, tmp_path: Path) -> Iterator[list[Machine]]:
+    a, b = ({"SPORE_DIR": str(set_up.shared(node).data)} for node in "ab")
     with Machine(tmp_path / "a", a) as first, Machine(tmp_path / "b", b) as second:
         yield [first, second]
 
@@ -76,7 +70,7 @@ def below(folder: str, files: Files) -> Files:
     return {f"{folder}/{name}": content for name, content in files.items()}
 
 
-def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: LocalFleet, hosts: list[Machine]) -> None:
+def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(set_up: SetUp, hosts: list[Machine]) -> None:
     """One run saves every layout at step 100. At step 200 only the first host finishes, and writes its trackers."""
     layouts = {name.lower(): LAYOUTS[name] for name in ("DCP", "DeepSpeed", "Megatron", "verl")}
     shares: list[Files] = [{"log.txt": b"first"}, {"log.txt": b"second"}]
@@ -99,8 +93,8 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: Loca
         common = {path: other[path] for path in other if "_rank_" not in path or "model_states" in path}
         sparse = {path: bytes(80) + other[path][80:] for path in other if path.startswith("dcp/step-100/__")}
         assert files == common | sparse | shares[host] | trackers
-    fleet.until(
-        lambda: [(r["step"], r["durable"]) for r in fleet.ask("a", "runs") if r["name"] == "layouts"] == [(100, True)],
+    set_up.fleet.until(
+        lambda: [(r["step"], r["durable"]) for r in set_up.runs() if r["name"] == "layouts"] == [(100, True)],
         "a hears that the snapshot of the first host, which is b now, is durable",
         GENEROUS_SECONDS,
     )
@@ -113,7 +107,7 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(fleet: Loca
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_an_interrupted_restore_continues_within_a_file(
-    fleet: LocalFleet, hosts: list[Machine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
+    set_up: SetUp, hosts: list[Machine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
     name, folder, large = f"cut-{is_damaged}", tmp_path / "restored", Random(1).randbytes(8 << 20)
     first, second = (below("step-100", share) for share in LAYOUTS["DCP"].shares())
@@ -129,7 +123,7 @@ def test_an_interrupted_restore_continues_within_a_file(
                 raise KeyboardInterrupt
 
     def restore() -> None:
-        RunSaves(fleet.nodes["a"].folder, name).restore(folder, None, "", "", False, print, None)
+        RunSaves(set_up.shared("a").data, name).restore(folder, None, "", "", False, print, None)
 
     monkeypatch.setattr(Saves, "_blocks", interrupted)
     with pytest.raises(KeyboardInterrupt):
@@ -224,12 +218,12 @@ def test_a_host_that_starts_again_stops_the_other(hosts: list[Machine]) -> None:
 
 
 def test_under_a_launcher_each_rank_has_a_wrapper_and_hosts_may_share_the_directory(
-    fleet: LocalFleet, tmp_path: Path
+    set_up: SetUp, tmp_path: Path
 ) -> None:
     def job(script: str) -> list[str]:
         ranks = []
         for rank in range(4):
-            env = {"SPORE_DIR": str(fleet.nodes["ab"[rank // 2]].folder), "RANK": str(rank)}
+            env = {"SPORE_DIR": str(set_up.shared("ab"[rank // 2]).data), "RANK": str(rank)}
             env |= {"GROUP_WORLD_SIZE": "2", "GROUP_RANK": str(rank // 2), "LOCAL_WORLD_SIZE": "2"}
             shutil.rmtree(tmp_path / str(rank), ignore_errors=True)
             ranks.append(machine := Machine(tmp_path / str(rank), env))

@@ -32,8 +32,8 @@ sys.exit(3)
 
 @pytest.fixture
 def machine(set_up: SetUp, tmp_path: Path) -> Machine:
-    set_up.machine.outputs = tmp_path / "outputs"
-    return set_up.machine
+    set_up.shared().outputs = tmp_path / "outputs"
+    return set_up.shared()
 
 
 def shell(machine: Machine, script: str, *arguments: object) -> list[object]:

@@ -36,6 +36,13 @@ def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
     assert expected - {hit for report in reports for hit, _ in report.bites} == set()
 
 
+@pytest.mark.parametrize("scenario", ["runs-home", "runs-bucket"])
+def test_runs_succeed_and_break_no_rule_with_one_member(scenario: str) -> None:
+    reports = [run(scenario, seed=seed) for seed in range(1, 4)]
+    assert [report.violations for report in reports if report.violations] == []
+    assert "run_succeeded" in {hit for report in reports for hit, _ in report.bites}
+
+
 def scripted() -> World:
     """Return a cluster of three members without faults, in which only the attempts of `play` run."""
     options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)

@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,7 @@ class SetUp:
         self.to: tuple[str, ...] = ()
         self._folder = folder
         self._stack = stack
+        self._shared: dict[str, Machine] = {}
         if self.members:
             self.fleet = stack.enter_context(running(MEMBERS[kind]))
         else:
@@ -58,10 +59,11 @@ class SetUp:
     def rent(self, disk: Path, node: str) -> Machine:
         return self.join(Machine(disk), node)
 
-    @cached_property
-    def machine(self) -> Machine:
-        """A machine that the module's tests share."""
-        return self._stack.enter_context(self.rent(self._folder / "disk", "gpu"))
+    def shared(self, node: str = "gpu") -> Machine:
+        """Return a machine that the module's tests share."""
+        if node not in self._shared:
+            self._shared[node] = self._stack.enter_context(self.rent(self._folder / node, node))
+        return self._shared[node]
 
     def command(self, *words: object) -> list[str]:
         """Return a command line of the user's own computer."""
