@@ -18,6 +18,7 @@ from node.config.checks import build_fleet, few_issuers, routing_stated
 from node.config.errors import BadValueError, ConfigError, Findings, Path, Problem, shown
 from node.config.legacy import is_legacy, translated, written
 from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, M, SharedSettings, read_section, stated
+from node.config.storages import PRIVATE_ROLE
 from node.config.template import starter_text
 from node.config.values import read_address, read_cluster, read_node
 from protocol.fleet import Fleet, Host, Routing
@@ -151,6 +152,8 @@ def apply_environment(routing: Routing, env: Mapping[str, str]) -> Routing:
 
 def apply_host_environment(host: Host, env: Mapping[str, str]) -> Host:
     """Apply the environment's overrides to a node's own entry. Raises ConfigError."""
+    if host.role == PRIVATE_ROLE:  # the machine's address is for its node of a cluster, and several runs may be live
+        env = {**env, "SPORE_LISTEN": "", "SPORE_ADVERTISE": ""}
     values_set = stated(_read_environment(HostSettings, HOST_ENVIRONMENT, env), Host)
     if "ephemeral" in values_set:
         values_set["ephemeral_by"] = "SPORE_EPHEMERAL"

@@ -9,6 +9,7 @@ from protocol.fleet import LIVE, OUTPUT_KIND, ExternalStorage, Fleet, Kind, Ssh
 
 KEY = "allowed_external_storage"
 PRIVATE_CLUSTER = "bucket"  # the name of the one-node cluster of `--to`
+PRIVATE_ROLE = "private-run-node"  # of its node
 HIDDEN_DEPTH_MAX = 6  # `**` skips hidden directories, so each depth needs a glob; Hydra uses `DATE/TIME/.hydra`
 OF_SSH = ("host", "path", "ssh")
 OF_BUCKETS = (

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from node.config import ConfigError, load_fleet
-from node.config.storages import PRIVATE_CLUSTER
+from node.config.storages import PRIVATE_CLUSTER, PRIVATE_ROLE
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import CommandError
 from node.ipc.runs import DIRECTORY, INTERRUPTED, RUNNING, STOPPED
@@ -51,7 +51,7 @@ def private_node(data: Path, location: Location, run: str) -> Path:
 
 def _node_name(location: Location, run: str) -> str:
     """Each volume at a path gets its own node, because a node remembers what it has stored."""
-    volume = f"-{location.profile}" if location.scheme == FILE else ""
+    volume = f".{location.profile}" if location.scheme == FILE else ""
     return f"{run}-{sha256(str(location).encode()).hexdigest()[:8]}{volume}"
 
 
@@ -95,7 +95,7 @@ def _hosts_file(node: str, location: Location, uploads: bool) -> dict[str, Any]:
         routing["exclude_from_sync"] = [node]  # such a node runs no scheduled backup
     with socket.create_server(("127.0.0.1", 0)) as probe:  # an agent must listen, although it has no peer
         free_port = probe.getsockname()[1]
-    hosts = {node: {"listen": f"127.0.0.1:{free_port}", "issuer": True}}
+    hosts = {node: {"listen": f"127.0.0.1:{free_port}", "issuer": True, "role": PRIVATE_ROLE}}
     return {"cluster": PRIVATE_CLUSTER, "sync_routing": routing, "hosts": hosts}
 
 

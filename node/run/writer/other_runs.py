@@ -143,12 +143,17 @@ class RunFiles:
         return replace(record, ended_ns=attempt.ended_ns + LAST_WRITE_NS)
 
     def _record_of_older_release(self) -> Provenance | None:
-        """Derive a record from this node's last attempt in the directory, because release 0.4.0 wrote none."""
+        """Derive a record from this machine's last attempt in the directory, because release 0.4.0 wrote none."""
+        if not self._found:
+            return None
+        watches = [(self._agent.directory, row["name"]) for row in self._agent.ask("watches")]
+        for private_node in self._options.data.glob("runs/*"):  # with `--to`, each run has a node NAME-HASH
+            watches.append((private_node, private_node.name.rpartition("-")[0]))
         records = []
-        for row in self._agent.ask("watches") if self._found else ():
-            if attempt := last_attempt(self._agent.directory, row["name"], self._folder):
-                run = row["name"].partition("/")[0]
-                record = Provenance(run, row["name"], began_ns=attempt.began_ns, ended_ns=attempt.ended_ns)
+        for node, watch in watches:
+            if attempt := last_attempt(node, watch, self._folder):
+                run = watch.partition("/")[0]
+                record = Provenance(run, watch, began_ns=attempt.began_ns, ended_ns=attempt.ended_ns)
                 records.append(replace(record, deleted_ms=self._deleted_ms, recorded_ns=attempt.began_ns))
         return max(records, key=lambda record: record.began_ns, default=None)
 
