@@ -140,7 +140,7 @@ def is_zombie(process: psutil.Process) -> bool:
 @set_ups(ci="home")
 def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(set_up: SetUp, tmp_path: Path) -> None:
     namespace = ["unshare", "--user", "--map-current-user", "--pid", "--fork", "--mount-proc"]
-    env = {"SPORE_TOKEN": "" if set_up.to else set_up.token(), "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
+    env = {"SPORE_TOKEN": "" if set_up.to else set_up.token, "SPORE_FLUSH_SECONDS": str(GENEROUS_SECONDS)}
     with Machine(tmp_path / "container", env) as machine:
         machine.to = set_up.to
         command = ["sh", "-c", 'echo "token:$SPORE_TOKEN:"; (true &); "$@"; echo next line', "-", *training(machine)]

@@ -79,7 +79,7 @@ def test_the_saves_of_a_release_without_records_are_recognized(machine: Machine)
     assert train(machine, "old") == UNFINISHED, machine.said()
 
 
-@set_ups(ci="fleet")
+@set_ups(ci="fleet", without="to")  # there, only --purge records a deletion
 def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()
     set_up.spore("rm", "watch/gone", "--yes")

@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -47,14 +47,18 @@ class SetUp:
         else:
             self.to = ("--to", stack.enter_context(tempfile.TemporaryDirectory(prefix="my runs ", dir="/dev/shm")))
 
+    @cached_property
     def token(self) -> str:
+        """One for all machines, as the guests of one job need."""
         if self.kind == "fleet":
             return token_of(self.fleet)
-        return str(self.fleet.ask("home", "token", ttl_seconds=86_400, guest=True, write=["watch/*"])["token"])
+        return str(
+            self.fleet.ask("home", "token", ttl_seconds=86_400, uses=1_000, guest=True, write=["watch/*"])["token"]
+        )
 
     def join(self, machine: Machine, node: str) -> Machine:
         machine.to = self.to
-        return machine if self.to else machine.join(self.token(), node)
+        return machine if self.to else machine.join(self.token, node)
 
     def rent(self, disk: Path, node: str) -> Machine:
         return self.join(Machine(disk), node)
