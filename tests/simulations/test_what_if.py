@@ -85,7 +85,7 @@ def test_a_scenario_breaks_no_promise_and_has_its_faults(scenario: str) -> None:
 def test_every_scenario_has_a_description_and_can_be_run_by_name() -> None:
     for scenario, message in SCENARIOS.items():
         assert len(message.split()) > 5
-        assert build_case(Case(scenario)).options.nodes >= 3
+        assert build_case(Case(scenario)).options.nodes >= (1 if scenario.startswith("runs-") else 3)
 
 
 def test_an_nfs_fleet_has_groups_and_a_spot_storm_has_ephemeral_hosts() -> None:

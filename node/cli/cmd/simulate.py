@@ -77,7 +77,7 @@ def simulate(
 
     Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet, deletes,
     rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, streams, streams-half-upgraded,
-    shards, runs, alerts, broadcast, `rehearsal`.
+    shards, runs, runs-home, runs-bucket, alerts, broadcast, `rehearsal`.
     """
     from simulations import Case, Request
 
