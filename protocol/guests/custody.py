@@ -90,8 +90,7 @@ class Custody:
             return
         undone = Deletion.of(self.ctx.current(record.name)) or Deletion(stream, undone=1)
         if undone.undone:  # a deletion that is in force stays
-            self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
-            self._post([Declare(0, record.name, undone.meta())])
+            self._post([Declare(0, record.name, undone.meta(), hlc=record.hlc + 1)])  # the guest's clock may be ahead
 
     def on_upload(self, access: Access, record: Record) -> None:
         """Protect the last snapshot of a member or another token when a guest adds one to its run."""

@@ -38,7 +38,7 @@ def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
 
 @pytest.mark.parametrize("scenario", ["runs-home", "runs-bucket"])
 def test_runs_succeed_and_break_no_rule_with_one_member(scenario: str) -> None:
-    reports = [run(scenario, seed=seed) for seed in range(1, 4)]
+    reports = [run(scenario, seed=seed) for seed in (2, 3, 110)]  # 110: a guest with a fast clock deletes the run
     assert [report.violations for report in reports if report.violations] == []
     assert "run_succeeded" in {hit for report in reports for hit, _ in report.bites}
 
