@@ -27,7 +27,7 @@ def opened(root):
     return open_bucket(directory_location(root))
 
 
-def test_paths_are_told_from_mistyped_addresses(tmp_path, monkeypatch):
+def test_a_mistyped_address_is_no_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for text in ("a b%20/c:d", "./a b%20/c:d/", (tmp_path / "a b%20/c:d").as_uri()):
         assert directory_in(text) == tmp_path / "a b%20/c:d"
