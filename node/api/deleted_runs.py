@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from node.agent import procedures
 from node.agent.trash import selects
 from node.api import responses as r
 from node.api.snapshots import described
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.streams.writer import StreamError, ask_all
+from protocol.leases.tenure import spread
 from protocol.names import name_apart
 from protocol.replication.undeletion import restored_label
 from protocol.retention import deleting
@@ -20,6 +22,8 @@ from storage.blobstore.trash import TrashReason
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
+
+UNCONFIRMED = "too few nodes have confirmed it; reconnect the others within the 24 hours, and before the next attempt"
 
 
 @dataclass(frozen=True)
@@ -80,4 +84,6 @@ class DeletedRuns:
                 await ask_all(self.agent, events)
         except StreamError as error:
             return {**row, "error": str(error)}
+        if not await procedures.execute(self.agent, spread(view, procedures.AgentTimer(self.agent), run.deletions)):
+            row["error"] = UNCONFIRMED
         return {**row, "restored_as": stream}

@@ -18,9 +18,10 @@ from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import GUEST_HEARTBEAT_MS, Membership
 from protocol.gossip.rumors import pages
 from protocol.guests.walks import Walk, Walks
-from protocol.holds import hold_of
+from protocol.holds import HELD
 from protocol.placement.ranking import weight
 from protocol.scope import Access, GuestScope
+from protocol.streams.trash import DELETED
 from protocol.values import NO_DIGEST, Batch, Hlc, NodeId, Record, Rows
 
 SESSIONS_MAX = 8  # kept open: every member of a small fleet. Others are dialled on demand
@@ -40,7 +41,7 @@ class GuestLink(AntiEntropy):
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
         self._listed: dict[NodeId, int] = {}  # when each member's last complete listing was requested
         self._advanced_ms: dict[NodeId, int] = {}  # the last request or arrival of rows in each member's listing
-        self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # the user's holds from this guest that each member has
+        self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # this guest's holds and deletions that each member has
         self._heartbeat_ms = 0
 
     @property
@@ -81,14 +82,14 @@ class GuestLink(AntiEntropy):
         return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
 
     def peers_with(self, records: Collection[Record], since_ms: int) -> set[NodeId]:
-        """Return the members that have listed these holds of this guest."""
+        """Return the members that have listed these holds or deletions of this guest."""
         return {peer for peer, holds in self._listed_holds.items() if all(holds.get(r.name) == r.hlc for r in records)}
 
     def on_records(self, peer: NodeId, records: Iterable[Record]) -> None:
         if peer in self._listing:
             self._advanced_ms[peer] = self.ctx.now_ms
         for record in records:
-            if record.origin == self.ctx.node and (hold := hold_of(record)) is not None and hold.label:
+            if record.origin == self.ctx.node and record.name.startswith((HELD, DELETED)):
                 self._listed_holds.setdefault(peer, {})[record.name] = record.hlc
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:

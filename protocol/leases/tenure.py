@@ -8,7 +8,7 @@ sides of a partition, therefore become one as soon as their nodes can talk.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from protocol.errors import NO_REASON, Code, Reason
@@ -29,6 +29,7 @@ CLAIMS = f"{RESERVED_KIND}/run-claims/{WATCH_KIND}/"
 # How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
 ANSWER_HERE_MS, ANSWER_ALIVE_MS, ANSWER_DOWN_MS = 3_000, 15_000, 1_000
 ANNOUNCE_MS = 5_000  # for the peers to hear of a new term
+SPREAD_MS = 15_000  # for the peers to commit a record, and to show that in a comparison
 FIRST_TERM_MS = 2_000  # for all nodes to answer: a majority of replaced machines may not know that a run exists
 CONCLUDE_MS = 500  # to hear of a later attempt, before the last snapshot of this one is called safe
 CONCLUDE_WAITS_MS = (CONCLUDE_MS, 3_000)  # the second if no peer has answered yet; the link may be slow
@@ -113,6 +114,25 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Proc
 def _is_majority(view: StreamView, answered: set[NodeId]) -> bool:
     quorum = Quorum.of(view)
     return quorum.has_caught_up(answered) and quorum.may_start_term(answered)
+
+
+def spread(view: StreamView, timer: Timer, names: Iterable[str]) -> Procedure[bool]:
+    """Wait until every later term will know these control records. Returns False if that takes too long.
+
+    Half of the persistent nodes are enough, because each majority has one of those.
+    """
+    records = [*filter(None, map(view.ctx.current, names))]
+    since_ms = timer.now_ms() + 1  # a comparison in this millisecond may have come before the commit
+    deadline_ms = timer.elapsed_ms() + SPREAD_MS
+    while timer.elapsed_ms() < deadline_ms:
+        quorum = Quorum.of(view)
+        informed = view.peers_with(records, since_ms)
+        if 2 * len(quorum.others - informed) <= quorum.present + len(quorum.absent) or _is_majority(view, informed):
+            return True
+        yield CatchUp(quorum.to_dial())
+        yield from catch_up(view, timer, CONCLUDE_MS, CONCLUDE_MS // 2)
+        yield timer.poll_ms
+    return False
 
 
 def take(view: StreamView, timer: Timer, run: str, token: str, has_caught_up: bool) -> Procedure[Granted | Overtaken]:

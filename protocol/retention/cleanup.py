@@ -16,7 +16,7 @@ from protocol.names import INDEX_KIND, PART_KIND, called
 from protocol.retention import save_retention
 from protocol.retention.backup_controls import newest_controls
 from protocol.retention.backup_retention import Backup
-from protocol.retention.deleting import indexes_below
+from protocol.retention.deleting import indexes_below, streams_of
 from protocol.retention.keeping import Kept, Rule
 from protocol.retention.reasons import reasons_for
 from protocol.retention.save_history import checkpoint_of
@@ -121,9 +121,10 @@ Candidate = tuple[str, Sequence[Record], Sequence[Kept], str]  # id, indexes, ru
 
 
 def _snapshots(view: StreamView, run: str, writing: Collection[str]) -> Iterator[Candidate]:
-    """Yield the snapshots of all directories and hosts of a run."""
+    """Yield the snapshots of all directories and hosts of a run. Another watch may have a name below the run's."""
+    own = [run, *streams_of(view, run)]
     for stream in view.names(run, shared=False):
-        if is_output(stream):
+        if is_output(stream) or stream not in own:
             continue
         snapshots = order.snapshots_of(view, stream)
         with_checkpoint = [index for index in snapshots if Summary.of(index).checkpoint]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
@@ -74,6 +75,16 @@ def deleted_runs(view: StreamView, since_ms: int = 0) -> list[DeletedRun]:
 def is_undoable(view: StreamView, stream: str) -> bool:
     """Whether a name is a run or a watched directory. Any other stream is retired at once."""
     return stream.startswith(f"{WATCH_KIND}/") and not all(map(is_shared, view.snapshots(stream)))
+
+
+def streams_of(view: StreamView, run: str) -> list[str]:
+    """Return a run's multi-host checkpoints, its output, and the watches of its other hosts and directories."""
+    if not run.startswith(f"{WATCH_KIND}/"):
+        return []
+    saves = {save.name for save in view.saves_below(run)} - {run}
+    names = view.names(run)
+    own = (name for name in names if re.fullmatch(r"/host-\d+|/dir-[^/]+", name.removeprefix(run)))
+    return sorted({*saves, *own, *filter(is_output, names)})
 
 
 def remaining_epochs(view: StreamView, stream: str) -> list[Epoch]:

@@ -99,6 +99,7 @@ class RunRules:
         self.held: dict[str, RunSnapshot] = {}  # by label
         self.wanted: list[RunSnapshot] = []  # those that a user ever asked to hold
         self.gave_way: set[str] = set()  # the indexes that a writer has retired for lack of space
+        self._cleaned: set[RunSnapshot] = set()  # those whose saves a user has deleted as history
         self.skipped_ms = 0  # the time that has passed without events
         self._protected_ms = WEEK_MS - clock_error_ms
         self._best: RunSnapshot | None = None
@@ -173,6 +174,15 @@ class RunRules:
         self._deleted += roots
         return roots
 
+    def cleaning(self, leaving: list[Record], known: list[Record]) -> None:
+        """Note that a user deletes older saves. This excuses no snapshot that stays, and no later one."""
+        self.check()
+        staying = {index.name for index in known if index not in leaving}
+        deleted = [{*self.snapshots[index.name].content.saves} for index in leaving]
+        for each in self.snapshots.values():
+            if each.name not in staying and any(saves.issuperset(each.content.saves) for saves in deleted):
+                self._cleaned.add(each)
+
     def undeleted(self, roots: list[RunSnapshot]) -> None:
         self._deleted = [root for root in self._deleted if root not in roots]
 
@@ -242,7 +252,8 @@ class RunRules:
     def _check_starts(self) -> None:
         for start in self._required_starts():
             is_due = self.parts.snapshots[start.name].promised and self._now_ms() < start.time_ms + self._protected_ms
-            if not is_due or not start.content.saves or self._is_deleted(start) or self._is_restorable(start):
+            is_deleted = self._is_deleted(start) or start in self._cleaned
+            if not is_due or not start.content.saves or is_deleted or self._is_restorable(start):
                 continue
             equals = [each for each in self.snapshots.values() if {*start.content.saves} <= {*each.content.saves}]
             if not any(self._is_restorable(e) or self._is_destroyed(e) or e.name in self.gave_way for e in equals):

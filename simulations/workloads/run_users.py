@@ -8,6 +8,7 @@ from random import Random
 from protocol.events import Declare
 from protocol.holds import Hold
 from protocol.leases.procedures import catch_up
+from protocol.leases.tenure import spread
 from protocol.retention import cleanup, confirmation, deleting
 from protocol.retention.confirmation import HoldOutcome
 from protocol.streams import holding, order, pruning
@@ -122,7 +123,7 @@ class RunUsers:
         plan = cleanup.plan(view, stream, cleanup.Request(history=True), [stream] * is_writing)
         if plan.leaving:
             node.count_hit("run_history_deleted")
-            self.rules.gave_way.update(index.name for index in plan.leaving)
+            self.rules.cleaning(plan.leaving, view.snapshots(stream))
             yield cleanup.retirements(view, plan.leaving)
 
     def _delete(self, node: SimNode, _: Record) -> None:
@@ -149,6 +150,9 @@ class RunUsers:
                 yield WAIT_MS // 6
                 runs = [run for run in deleting.deleted_runs(view) if all(run.at_ms != e.at_ms for e in earlier)]
                 accepted((yield [event for run in runs for event in deleting.undelete(run)]))
+                names = [name for run in runs for name in run.deletions]
+                while not (yield from execute(node, spread(view, SimTimer(node), names))):
+                    node.count_hit("run_undelete_unconfirmed")  # the error tells the user to wait
                 node.count_hit("run_undeleted")
                 self.rules.undeleted(roots)
             else:

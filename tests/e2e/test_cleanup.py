@@ -3,9 +3,14 @@
 import json
 import shutil
 import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
+from node.cli.cmd import rm
+from node.ipc.errors import CommandError
+from protocol.retention.cleanup import Request
 from tests.e2e.test_run_history import step_in
 from tests.e2e.test_shares import job, saves
 from tests.support.agents import GENEROUS_SECONDS, running
@@ -76,6 +81,17 @@ def test_home_frees_the_space_of_a_guest_that_is_gone(tmp_path):
         clean_up(spore, tmp_path / "look")
 
 
+@pytest.mark.soak
+def test_a_guest_cleans_up_nothing_and_home_confirms_its_undelete(tmp_path):
+    with running({"home": {}}) as home, Machine(tmp_path / "rented") as machine:
+        token = json.loads(home.spore("home", "token", "--guest", "--write", "solo/*", "--json").stdout)["token"]
+        train(machine.join(token, "gpu"))
+        assert machine.spore("rm", "solo", "--history", "--yes") != 0
+        assert "only a persistent host" in machine.said()
+        assert machine.spore("rm", "watch/solo", "--yes") == 0, machine.said()
+        assert machine.spore("undelete", "watch/solo") == 0, machine.said()
+
+
 def test_another_machine_frees_the_space_in_a_bucket(store, tmp_path):
     url = f"{store.new_bucket()}/runs"
     with Machine(tmp_path / "rented", store.env) as machine, Machine(tmp_path / "laptop", store.env) as laptop:
@@ -105,3 +121,41 @@ def test_the_older_saves_of_two_hosts_are_purged_on_another_node(fleet, tmp_path
     fleet.spore("a", "rm", "job", "--history", "--purge", "--yes")
     saves(fleet, "c", "watch/job", ("step-2", True))
     assert fleet.ask("c", "retired", name="job")["snapshots"] == []
+
+
+@pytest.mark.parametrize("words", [["--older-than", "30d"], ["--to", ".", "--version", ""]])
+def test_an_incomplete_selection_is_refused(words, tmp_path):
+    with Machine(tmp_path / "laptop") as laptop:
+        assert laptop.spore("rm", "*", "--yes", *words) == 2
+        assert "--finished" in laptop.said() or "--version" in laptop.said()
+
+
+def test_a_run_that_changes_during_the_prompt_is_not_deleted(monkeypatch, tmp_path):
+    saved = {}
+
+    def remove(name, request):
+        assert request.dry_run
+        return [{"name": name, "snapshots": {**saved}, "kept": {}, "remaining": []}]
+
+    runs = SimpleNamespace(names=["solo"], remove=remove)
+    monkeypatch.setattr("node.run.agent.stored_runs.stored_runs", lambda *_: nullcontext(runs))
+    monkeypatch.setattr(rm, "_ask", lambda _: saved.update(final="ckpt.pt"))
+    with pytest.raises(CommandError, match="has changed"):
+        rm._remove_runs(tmp_path, "bucket", "*", Request(), SimpleNamespace(dry_run=False, yes=False, asks=True))
+
+
+def test_a_watch_below_the_name_of_a_run_keeps_its_history(fleet, tmp_path):
+    for name in ("solo", "solo/notes"):
+        folder = tmp_path / name.replace("/", "-")
+        folder.mkdir()
+        fleet.ask("a", "watch", path=str(folder), name=name)
+        for text in ("a", "bb"):
+            write(folder / "model.pt", text)
+            fleet.ask("a", "snapshot", name=name, ended=True, timeout_seconds=GENEROUS_SECONDS)
+        fleet.ask("a", "unwatch", name=name)
+    rows = [fleet.ask("a", "rm_run", name=name, history=True, dry_run=True)[0] for name in ("solo", "solo/notes")]
+    run, notes = ({*row["snapshots"], *row["kept"]} for row in rows)
+    assert notes
+    assert not run & notes
+    fleet.spore("a", "rm", "watch/solo", "--yes")
+    fleet.spore("a", "undelete", "watch/solo")

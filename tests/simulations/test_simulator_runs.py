@@ -12,6 +12,7 @@ from simulations import run
 from simulations.checks.runs import EXTRA_MAX
 from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import Options
+from simulations.workloads.programs import run_program
 from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.workloads.run_directories import Layout
 from simulations.world import World
@@ -98,3 +99,18 @@ def test_a_crash_loop_that_nothing_detects_leaves_the_good_save(keeps_starts: bo
     play(world, [Plan(Start.RESUMES, 8, End.SUCCEEDS), *[Plan(Start.FAILS_TO_LOAD, 2, End.FAILS)] * 8])
     assert bool(world.oracle.violations) is not keeps_starts
     assert ("an attempt started from" in str(world.oracle.violations)) is not keeps_starts
+
+
+def test_an_undelete_on_a_node_that_is_cut_off_succeeds_only_once_the_next_attempt_will_know_it() -> None:
+    world = scripted()
+    play(world, [Plan(Start.RESUMES, 3, End.SUCCEEDS)])
+    users, node = world.runs.users, world.runs.nodes[0]
+    users.random = Random(1)  # this user undoes the deletion
+    users._skip = lambda _: world.runs.cut_off(node)
+    world.runs.random = Random(0)  # no other node is on its side
+    run_program(node, users._delete_and_perhaps_undo(node))
+    while "run_undeleted" not in world.env.bites:
+        assert world.schedule.now_ms < 120_000
+        world.schedule.run_until(world.schedule.now_ms + 100)
+    assert sum(bool(each.core.streams.snapshots("watch/run7")) for each in world.runs.nodes) >= 2
+    assert not run("runs", seed=341).violations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -218,7 +217,8 @@ class RemovalHandler:
 
     async def _remove_all(self, listed: list[tuple[str, str]], before_ms: int = 0) -> r.RemovedMany:
         """Delete the listed names. A run's hosts and saves share the outcome of their run, if that is listed too."""
-        runs = {name: self._of_run(name) for name, _ in listed if deleting.is_undoable(self.agent.core.streams, name)}
+        view = self.agent.core.streams
+        runs = {name: deleting.streams_of(view, name) for name, _ in listed if deleting.is_undoable(view, name)}
         included = {each: run for run, below in runs.items() for each in below}
         separate = [(name, digest) for name, digest in listed if called(name) not in included]
         refused: list[r.NameReason] = []
@@ -252,7 +252,7 @@ class RemovalHandler:
                 code=Code.SUPERSEDED,
             )
         has_parts = self._check_stream(stream)
-        below = [each for each in self._of_run(stream) if self._check_stream(each)] if has_parts else []
+        below = [*filter(self._check_stream, deleting.streams_of(self.agent.core.streams, stream))] if has_parts else []
         for each in [stream, *below] if has_parts else ():
             self._check_holds(each)
         if plain or not has_parts:  # first, because the core may refuse, and a retirement cannot be undone
@@ -265,15 +265,6 @@ class RemovalHandler:
                 await ask_all(self.agent, [holding.released(hold) for hold in holds if hold.label == INPUT_LABEL])
         except StreamError as error:
             raise ApiError(reason_of(error)) from error
-
-    def _of_run(self, stream: str) -> list[str]:
-        """Return a run's multi-host checkpoints, its output, and the watches of its other hosts and directories."""
-        if kind_in(stream) != WATCH_KIND:
-            return []
-        view = self.agent.core.streams
-        saves = {save.name for save in view.saves_below(stream)} - {stream}
-        own = (name for name in view.names(stream) if re.fullmatch(r"/host-\d+|/dir-[^/]+", name.removeprefix(stream)))
-        return sorted({*saves, *own, *filter(is_output, view.names(stream))})
 
     def _check_holds(self, stream: str, epoch: str = "", number: int | None = None) -> None:
         """Raise ApiError if a user holds a snapshot of a stream, or the given one."""

@@ -79,16 +79,12 @@ class _Options:
 )
 @click.argument("name")
 @click.option(
-    "--expire",
-    "--older-than",
-    metavar="AGE",
-    type=SECONDS,
-    default=None,
-    help="Delete the matches of NAME that are older than AGE.",
+    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
 )
-@click.option("--version", metavar="V", default="", help="Delete only this version, as listed by `spore versions`.")
+@click.option("--version", metavar="V", help="Delete only this version, as listed by `spore versions`.")
 @click.option("--history", is_flag=True, help="Delete only the older saves of the runs that match NAME.")
 @click.option("--finished", is_flag=True, help="Select the finished runs that match NAME.")
+@click.option("--older-than", metavar="AGE", type=SECONDS, help="With --finished, only those that ended AGE ago.")
 @click.option("--to", metavar="URL|DIR", help="Delete runs that `spore run --to` stored there.")
 @click.option("--purge", "purges", is_flag=True, help="Also erase it from the trash and the backups. There is no undo.")
 @click.option("--run-inputs", is_flag=True, help="With --purge: erase a watched directory although runs need it.")
@@ -97,9 +93,10 @@ class _Options:
 def rm(
     name: str,
     expire: float | None,
-    version: str,
+    version: str | None,
     history: bool,
     finished: bool,
+    older_than: float | None,
     to: str | None,
     purges: bool,
     run_inputs: bool,
@@ -118,15 +115,18 @@ def rm(
     """
     if version and expire is not None:
         raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
-    if purges and (version or (expire is not None and not finished)):
+    if purges and (version or expire is not None):
         raise CommandError("--purge erases whole names and cannot be combined with --version or --expire", EXIT_USAGE)
+    if older_than is not None and not finished:
+        raise CommandError("only finished runs are selected by age; add --finished", EXIT_USAGE)
+    save = (version or "").lower()
     options = _Options(dry_run, yes, as_json)
-    if history or finished or to is not None or "/" in version:  # only the id of a run's snapshot has a slash
+    if history or finished or to is not None or "/" in save:  # only the id of a run's snapshot has a slash
         from protocol.retention.cleanup import Request
 
-        if expire is not None and not finished:
-            raise CommandError("only finished runs are selected by age; add --finished", EXIT_USAGE)
-        request = Request(history or version != "", version.lower(), finished, expire or 0.0, purges, dry_run)
+        if expire is not None or version == "":  # an unset variable must not select the whole run
+            raise CommandError("runs take neither --expire (see --older-than) nor an empty --version", EXIT_USAGE)
+        request = Request(history or save != "", save, finished, older_than or 0.0, purges, dry_run)
         _remove_runs(directory, to, name, request, options)
         return
     with Client(directory) as client:
@@ -146,7 +146,7 @@ def rm(
 
 
 def _remove_runs(directory: Path, to: str | None, pattern: str, request: "Request", options: _Options) -> None:
-    """Apply a request to the runs that match a pattern. After a prompt, only the runs that it has shown are changed."""
+    """Apply a request to the runs that match a pattern. After a prompt, only what it has shown is deleted."""
     from node.run.agent.stored_runs import stored_runs
     from node.workflows.run_removal import ClusterRuns, matching, remove_each
 
@@ -161,6 +161,8 @@ def _remove_runs(directory: Path, to: str | None, pattern: str, request: "Reques
             rows = remove_each(runs.remove, names, preview)
             _ask(f"{_runs_text(rows, preview)}\nGo on? [y/N] ")
             names = [row["name"] for row in rows]
+            if remove_each(runs.remove, names, preview) != rows:
+                raise CommandError("a run has changed meanwhile; nothing was deleted", code=Code.CONFLICT)
         rows = remove_each(runs.remove, names, request)
     print_json(rows) if options.as_json else print(_runs_text(rows, request))
     for row in rows:
