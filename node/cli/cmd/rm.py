@@ -161,7 +161,8 @@ def _remove_runs(directory: Path, to: str | None, pattern: str, request: "Reques
             rows = remove_each(runs.remove, names, preview)
             _ask(f"{_runs_text(rows, preview)}\nGo on? [y/N] ")
             names = [row["name"] for row in rows]
-            if remove_each(runs.remove, names, preview) != rows:
+            again = remove_each(runs.remove, names, preview)
+            if [row["snapshots"] for row in again] != [row["snapshots"] for row in rows]:
                 raise CommandError("a run has changed meanwhile; nothing was deleted", code=Code.CONFLICT)
         rows = remove_each(runs.remove, names, request)
     print_json(rows) if options.as_json else print(_runs_text(rows, request))
