@@ -21,7 +21,7 @@ from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
-from protocol.retention import erasure
+from protocol.retention import deleting, erasure
 from protocol.retention.cleanup import records_below
 from protocol.values import Digest, NodeId
 from storage.blobstore.trash import Trash, Trashed, TrashReason
@@ -110,7 +110,8 @@ async def _empty(context: AgentContext, run: str, last: str) -> bool:
         return False
     if unlinking := [*context.unlinking]:
         await asyncio.wait(unlinking)
-    await context.in_thread(context.blobstore.trash.empty, run)
+    others = {*core.streams.names(run, shared=False)} - {run, *deleting.streams_of(core.streams, run)}
+    await context.in_thread(context.blobstore.trash.empty, run, others)
     return True
 
 

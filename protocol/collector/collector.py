@@ -79,11 +79,13 @@ class Collector:
         self._remove_all(entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefix))
         self._remove_all(versions)
 
-    def empty(self, run: str) -> None:
+    def empty(self, run: str, spared: Iterable[str]) -> None:
         """Remove the snapshots and parts that a run has here now. Unlike an erasure, this affects no later ones."""
         prefix = group_prefix(run)
+        others = tuple(map(group_prefix, spared))  # other watches whose names are below the run's
         for reason in (TrashReason.SNAPSHOT, TrashReason.PART):
-            self._remove_all(entry for entry in self.contents.queues[reason] if entry.group.startswith(prefix))
+            below = (entry for entry in self.contents.queues[reason] if entry.group.startswith(prefix))
+            self._remove_all(entry for entry in below if not entry.group.startswith(others))
 
     def _remove_unwanted(self) -> None:
         snapshots = self.contents.snapshots

@@ -292,11 +292,11 @@ class Trash:
             self._collector.erase(name, erased)
             self._delete_removed()
 
-    def empty(self, run: str) -> None:
+    def empty(self, run: str, spared: Iterable[str]) -> None:
         """Delete a run's retired snapshots."""
         with self._lock:
             self.size(exact=True)
-            self._collector.empty(run)
+            self._collector.empty(run, spared)
             self._delete_removed()
 
     def _delete_removed(self) -> bool:

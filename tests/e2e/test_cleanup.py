@@ -149,7 +149,7 @@ def test_a_watch_below_the_name_of_a_run_keeps_its_history(fleet, tmp_path):
         folder = tmp_path / name.replace("/", "-")
         folder.mkdir()
         fleet.ask("a", "watch", path=str(folder), name=name)
-        for text in ("a", "bb"):
+        for text in ("a", "bb", "ccc"):
             write(folder / "model.pt", text)
             fleet.ask("a", "snapshot", name=name, ended=True, timeout_seconds=GENEROUS_SECONDS)
         fleet.ask("a", "unwatch", name=name)
@@ -157,5 +157,9 @@ def test_a_watch_below_the_name_of_a_run_keeps_its_history(fleet, tmp_path):
     run, notes = ({*row["snapshots"], *row["kept"]} for row in rows)
     assert notes
     assert not run & notes
+    fleet.ask("a", "rm_run", name="solo/notes", history=True)
+    fleet.until(lambda: fleet.ask("a", "retired", name="solo/notes")["snapshots"], "the trash has a snapshot")
+    fleet.ask("a", "rm_run", name="solo", history=True, purge=True)
+    assert fleet.ask("a", "retired", name="solo/notes")["snapshots"]
     fleet.spore("a", "rm", "watch/solo", "--yes")
     fleet.spore("a", "undelete", "watch/solo")
