@@ -75,10 +75,13 @@ class Follower:
         with Client(self.directory) as client:
             rows = client.ask("watches")
             for row in rows:
-                if row["snapshot"] and fnmatchcase(row["name"], self.pattern) and not path_problem(row["name"]):
-                    saves = client.ask("saves", name=f"watch/{row['name']}/")
+                # As in a shell, `*` matches no leading dot. Another node chooses the name, which may be `.git`.
+                name = row["name"]
+                dots_agree = (name[:1] == ".") == (self.pattern[:1] == ".")
+                if row["snapshot"] and dots_agree and fnmatchcase(name, self.pattern) and not path_problem(name):
+                    saves = client.ask("saves", name=f"watch/{name}/")
                     usable = [(save["digest"], save["available"], save["abandoned"]) for save in saves]
-                    versions[row["name"]] = (row["snapshot"], usable)
+                    versions[name] = (row["snapshot"], usable)
         now = time.monotonic()
         if not (versions or self._copies):
             self.say(f"there is no snapshot of {self.pattern} yet; waiting for one")

@@ -33,6 +33,7 @@ class Aside:
         self._root = root
         self.directory = ""
         self.paths: list[str] = []
+        self.earlier_paths: Collection[str] = ()  # of earlier restores of the same name
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         """Whether a file was equal to an entry at an earlier restore, and has not been touched since."""
@@ -44,6 +45,9 @@ class Aside:
 
     def note(self, entries: Iterable[Entry], written: Collection[str], save: str = "") -> None:
         """Record the entries of a finished restore, the paths that it wrote, and that of its multi-host save."""
+
+    def move_links_to(self, save: str) -> None:
+        """Move away a symlink that would lead a multi-host save out of the destination. A run keeps its symlinks."""
 
     def move(self, paths: Iterable[str]) -> None:
         for path in paths:

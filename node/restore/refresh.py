@@ -19,6 +19,7 @@ from node.host.atomic_files import replace_file
 from node.restore.logs import EVENTS, disguised
 from node.restore.plan import is_same
 from node.restore.publication import Aside, writable
+from protocol.runs.restored_files import RestoredState, may_delete
 from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
@@ -31,8 +32,7 @@ RECORDS = "restored"
 class RestoreRecord:
     """The result of the earlier restores into one directory."""
 
-    source: str = ""  # the name and the line of the last snapshot
-    time: float = 0.0  # of that snapshot
+    state: RestoredState = field(default_factory=RestoredState)  # the last one, with the time of the newest
     entries: dict[str, Entry] = field(default_factory=dict)  # each has the stamp of the local file, or 0
     written: set[str] = field(default_factory=set)  # the other entries were equal already, and are the user's
     saves: set[str] = field(default_factory=set)  # the paths of multi-host saves
@@ -47,9 +47,28 @@ class Refresh(Aside):
         self._compared: dict[str, int] = {}  # the stamp of each file whose content has matched
         self.record = RestoreRecord()
         with suppress(OSError, ValueError, TypeError, InvalidSnapshotError):
-            source, time, rows, written, saves = json.loads(self._file.read_bytes())
+            state, rows, written, saves = json.loads(self._file.read_bytes())
             entries = {path: entry for path, entry in map(parse, rows) if entry}
-            self.record = RestoreRecord(source, float(time), entries, entries.keys() & written, {*saves})
+            saves = {save for save in saves if os.path.realpath(f"{root}/{save}") == f"{root}/{save}"}
+            self.record = RestoreRecord(RestoredState(*state), entries, entries.keys() & written, saves)
+
+    def begin(self, wanted: RestoredState, available: Iterable[RestoredState]) -> None:
+        """Prepare to restore a state. Earlier files that may be a last copy count as the user's from now on."""
+        record = self.record
+        if wanted.name == record.state.name:
+            self.earlier_paths = {*record.entries}
+        if may_delete(record.state, wanted, available):
+            wanted = wanted._replace(time=max(wanted.time, record.state.time))  # --only leaves newer files in place
+        else:
+            record.written.clear()
+        record.state = wanted
+
+    def move_links_to(self, save: str) -> None:
+        path = ""
+        for name in save.split("/"):
+            if os.path.islink(f"{self._root}/{path}{name}"):
+                self.move([path + name])
+            path += f"{name}/"
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)
@@ -122,7 +141,7 @@ class Refresh(Aside):
         record.saves = record.entries.keys() & {*record.saves, save}
         with suppress(OSError):  # the restore itself has succeeded
             self._file.parent.mkdir(0o700, parents=True, exist_ok=True)
-            content = json.dumps([record.source, record.time, rows, [*record.written], [*record.saves]])
+            content = json.dumps([record.state, rows, [*record.written], [*record.saves]])
             replace_file(self._file, content.encode())
 
 

@@ -34,6 +34,7 @@ from node.restore.source import LOCAL_CODES, READ_ERRORS, Source
 from node.restore.staging import FOLDER_MODES, UNFINISHED, Staging
 from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
+from protocol.runs.restored_files import RestoredState
 from storage.portable.walk import files_below, ignore_error
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing
@@ -269,7 +270,7 @@ class _Job:
         # An older agent does not state `was_stored`.
         tries = [(row, salvage and bool(row.get("was_stored", row["available"]))) for row in rows]
         if self.follows and self.records:
-            reached = Refresh(self.root, self.records).record.time
+            reached = Refresh(self.root, self.records).record.state.time
             tries[1:] = [(row, salvages) for row, salvages in tries[1:] if row["time"] >= reached]
         elif salvage:
             tries.append((rows[0], True))  # some files of an unfinished upload are better than none
@@ -350,7 +351,7 @@ class _Job:
         )
         local = LocalData.of(self.root, source, listing, checkpoints, [row, *earlier]) if self.keep_newer else None
         plan = Planner(self.root, listing, own, aside.is_current, local).plan()
-        plan.related |= isinstance(aside, Refresh) and aside.record.entries.keys() >= {*plan.extra}
+        plan.related |= not {*plan.extra}.isdisjoint(aside.earlier_paths)
         plan.related |= self.root in (*source.continuing_directories, *source.superseded_directories)
         # With --to, a temporary node answers, which knows no directory.
         plan.related |= any(each.get("command") and each["path"] == self.root for each in (row, *earlier))
@@ -399,24 +400,16 @@ class _Job:
         return self._result(row, listing, list(filter(listing.get, unfinished)), fetched_bytes, aside, plan)
 
     def _aside(self, row: Row) -> Aside:
-        """Return the handler of local data. Restored files that may be the last copy of theirs count as the user's.
-
-        Those are the files of another run, or of a deleted one with this name, and those of a later state that is lost.
-        """
+        """Return the handler of local data for the restore of a snapshot."""
         if self.records is None:
             return Aside(self.root)
+        available = [self._state(each) for each in kept_snapshots(self.directory, self.name) if each["available"]]
         refresh = Refresh(self.root, self.records)
-        record = refresh.record
-        source = f"{self.name} {row['line']}"
-        is_lost = row["time"] < record.time
-        if is_lost:
-            kept = kept_snapshots(self.directory, self.name)
-            is_lost = not any(each["available"] and each["time"] >= record.time for each in kept)
-        if source != record.source or is_lost:
-            record.written.clear()
-        record.source = source
-        record.time = row["time"]
+        refresh.begin(self._state(row), available)
         return refresh
+
+    def _state(self, row: Row) -> RestoredState:
+        return RestoredState(self.name, row["line"], row["time"], row["checkpoint"], row["files"])
 
     def _publish(self, staged: str, source: Source, listing: Listing, plan: Plan, aside: Aside) -> None:
         """Change the destination, and record the result. Ctrl-C and SIGTERM wait for both."""

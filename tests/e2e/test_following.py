@@ -12,14 +12,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TextIO
+from unittest.mock import Mock
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
 from node.demo.local_fleet import LocalFleet, free_ports
+from node.restore.following import Follower
 from tests.e2e.test_guests import guest_token
 from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.layouts import LAYOUTS
 from tests.support.rented import ROOT, SPORE, TRAINER_PYTHON, Machine
 from tests.support.trees import files_of, write
@@ -159,6 +162,29 @@ def test_runs_are_followed_without_a_cluster(tmp_path: Path) -> None:
                 assert machine.spore("restore", "exp-1", volume / "in", "--to", volume) == 2
             has(tmp_path / "copy/exp-1", {f"result-{log[-1]}": log[-1].encode(), "a.log": log.encode()})
     assert not list(tmp_path.glob("data/runs/*"))
+
+
+@pytest.mark.soak
+def test_a_bucket_is_followed(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    to = ("--to", f"{store.new_bucket()}/runs")
+    for name, value in store.env.items():
+        monkeypatch.setenv(name, value)
+    with following(tmp_path / "data", "exp-*", tmp_path / "copy", *to):
+        for log in ("1", "12"):
+            with Machine(tmp_path / "gpu", store.env) as machine:
+                save(machine, "exp-1", log[-1], *to)
+            has(tmp_path / "copy/exp-1", {f"result-{log[-1]}": log[-1].encode(), "a.log": log.encode()})
+
+
+def test_a_glob_does_not_write_to_a_hidden_directory(tmp_path: Path) -> None:
+    with running({"a": {}}) as fleet:
+        for name in (".git", "exp"):
+            fleet.spore("a", "watch", str(write(tmp_path / f"source{name}/config").parent), "--name", name)
+        fleet.until(lambda: all(row["snapshot"] for row in fleet.ask("a", "watches")), "both have a snapshot")
+        for pattern, expected in (("*", "exp"), (".g*", ".git")):
+            restore = Mock()
+            Follower(fleet.nodes["a"].folder, pattern, tmp_path / "copy", restore, Mock(), print, print).poll()
+            restore.assert_called_once_with(expected, tmp_path / "copy" / expected)
 
 
 def test_the_saves_of_several_hosts_do_not_pile_up(tmp_path: Path) -> None:

@@ -39,7 +39,9 @@ class Watched:
         self.added: list[Accepted] = []  # by the last snapshot
         self.read: list[Part] = []  # by the last restore
         self.warnings: list[str] = []
+        self.name = "run"
         self.line = ""
+        self.facts: dict[int, dict[str, Any]] = {}  # other values for the rows of some snapshots
         self.has_ranges = True  # an older agent sends only whole parts
         self.access, self.listing = Access(str(self.top), user), Listing()
         parts = Parts(self.store.blobstore, self.listing, self._add)
@@ -107,10 +109,11 @@ class Watched:
             "partial": False,
         }
         rows = [{"snapshot": str(at), "time": at, "available": True, **facts} for at in range(len(self.indexes))]
+        rows = [row | self.facts.get(at, {}) for at, row in enumerate(rows)]
         self.read = []
         with (
             patch.multiple(Source, blocks=blocks, remains=remains),
             patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
             patch.object(workflow, "kept_snapshots", return_value=rows[::-1]),
         ):
-            return restore(self.top.parent, "run", target, warn=self.warnings.append, **options)
+            return restore(self.top.parent, self.name, target, warn=self.warnings.append, **options)

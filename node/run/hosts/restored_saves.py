@@ -19,6 +19,7 @@ from node.run.hosts.save_steps import newest_step
 from node.run.hosts.saves import Recipient, Saves
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
+from protocol.runs.restored_files import may_delete_saves
 from protocol.steps import step_of
 from protocol.streams.summary import short_name
 from storage.portable.shares import Row
@@ -108,7 +109,7 @@ class RunSaves:
             if ids := retired.get(snapshot, {}).get("with_saves"):
                 return self._restore_retired(folder, [retired[each] for each in ids], only, warn)
             options["retired"] = retired.get(snapshot)
-        self._disown_lost_saves(folder)
+        self._disown_lost_saves(folder, step)
         if not step:  # a save always comes with the current snapshot
             options |= {"at": at, "node": node, "snapshot": snapshot}
         if only is not None:
@@ -127,13 +128,14 @@ class RunSaves:
     def _refresh(self, folder: Path) -> Refresh:
         return Refresh(os.path.realpath(folder), self._records)
 
-    def _disown_lost_saves(self, folder: Path) -> None:
-        """Make the restored files count as the user's if one of their saves is no longer available in the cluster."""
-        if lost := {row["path"] for row in self._known if row["whole"] and not row["available"]}:
-            refresh = self._refresh(folder)
-            if lost & refresh.record.saves:
-                refresh.record.written.clear()
-                refresh.note((), ())
+    def _disown_lost_saves(self, folder: Path, step: list[Row]) -> None:
+        """Make the restored files count as the user's if they may have the last copy of a save."""
+        lost = {row["path"] for row in self._known if row["whole"] and not row["available"]}
+        available = {row["path"] for row in self._known if row["whole"]} - lost
+        refresh = self._refresh(folder)
+        if not may_delete_saves(refresh.record.saves, {save["path"] for save in step}, lost, available):
+            refresh.record.written.clear()
+            refresh.note((), ())
 
     def _restore_retired(
         self, folder: Path, step: list[Row], only: Selection | None, warn: Callable[[str], None]

@@ -51,6 +51,7 @@ def compare_with_save(folder: Path, save: str, files: Sequence[Row], needs: Need
 
     Equal files need no download. Different ones must be moved aside, so that the trainer loads only this save.
     """
+    aside.move_links_to(save)
     checkpoint = folder / save
     saved = {row["path"]: row for row in files}
     saved |= needs.whole  # if hosts saved different files at one path, this host needs these

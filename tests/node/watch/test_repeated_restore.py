@@ -11,7 +11,11 @@ import pytest
 
 from node.ipc.errors import CommandError
 from node.restore import Restored, workflow
+from node.restore.refresh import Refresh
 from node.restore.selection import Selection
+from node.run.hosts.save_download import compare_with_save
+from storage.portable.shares import needs_of
+from storage.snapshots.entries import Entry
 from tests.support.snapshots import Watched
 from tests.support.trees import contents, files_of, save_checkpoint, write
 
@@ -110,8 +114,42 @@ def test_nothing_is_deleted_without_a_record_of_this_run(run: Copied, tmp_path: 
     assert {"checkpoint-1", "state.json"} <= set(result.set_aside)
 
 
+@pytest.mark.parametrize("is_stored", [True, False])
+@pytest.mark.parametrize("now", [{"checkpoint": "checkpoint-2"}, {"checkpoint": ""}, {"files": 0}])
+def test_the_last_copy_from_before_a_restart_or_a_wipe_is_kept(run: Copied, now: Any, is_stored: bool) -> None:
+    before = run.facts[0] = {"checkpoint": "checkpoint-900"}
+    run.refresh(snapshot="0")
+    run.facts = {0: before | {"available": is_stored}, 1: before | now}
+    assert ("checkpoint-1" in run.refresh().set_aside) != is_stored
+
+
+def test_another_name_is_refused_but_a_users_file_does_not_make_the_copy_unrelated(run: Copied) -> None:
+    for name in os.listdir(run.top):
+        (run.top / name).rename(run.top / f"old-{name}")
+    run.name = "mistyped"
+    with pytest.raises(CommandError, match="nothing in common"):
+        run.refresh()
+    run.name = "run"
+    write(run.back / "notes")
+    assert run.refresh().set_aside == ["notes"]
+
+
+@pytest.mark.parametrize("link", ["saves", "saves/step-1"])
+def test_a_multi_host_save_is_not_changed_behind_a_symlink(run: Copied, tmp_path: Path, link: str) -> None:
+    save = "saves/step-1"
+    write(run.back / save / "shard")
+    Refresh(str(run.back), tmp_path).note([Entry(save, 0, "d", 0, 0)], [save], save)
+    (run.back / link).symlink_to((run.back / link).rename(tmp_path / "archive"))
+    refresh = Refresh(str(run.back), tmp_path)
+    assert not refresh.record.saves
+    assert not compare_with_save(run.back, save, [], needs_of([], 0, same_ranks=False), refresh).different
+    assert refresh.paths == [link]
+    assert files_of(tmp_path / "archive")
+
+
 def test_the_copy_of_a_lost_snapshot_is_kept(run: Copied) -> None:
     run.refresh()
+    run.refresh(snapshot="0", only=Selection(["state.json"]))
     run.indexes.pop()
     assert "checkpoint-2" in run.refresh().set_aside
 
