@@ -13,19 +13,16 @@ from dataclasses import dataclass
 
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import CatchUp, Declare
-from protocol.fleet import WATCH_KIND
 from protocol.leases.procedures import Procedure, Timer, await_listings, catch_up, catch_up_with_listings, declare
 from protocol.leases.quorum import Quorum
-from protocol.names import RESERVED_KIND
 from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
 from protocol.scope import SLOW_LISTING
 from protocol.streams import holding, order
 from protocol.streams import lease_record as leases
-from protocol.streams.lease_record import Lease
+from protocol.streams.lease_record import CLAIMS, Lease
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
 
-CLAIMS = f"{RESERVED_KIND}/run-claims/{WATCH_KIND}/"
 # How long a writer has to answer a claim: on this node, on a live node, and on a node that seems to be down.
 ANSWER_HERE_MS, ANSWER_ALIVE_MS, ANSWER_DOWN_MS = 3_000, 15_000, 1_000
 ANNOUNCE_MS = 5_000  # for the peers to hear of a new term
@@ -141,7 +138,9 @@ def take(view: StreamView, timer: Timer, run: str, token: str, has_caught_up: bo
         yield leases.written(view.ctx, run, token, RUNNING)
         return Granted(0)
     is_first = leases.current_lease(view.ctx, run) is None
-    yield leases.written(view.ctx, run, token, RUNNING, announced=leases.next_term(view.ctx, run))
+    term = leases.next_term(view.ctx, run)
+    yield leases.written(view.ctx, run, token, RUNNING, announced=term)
+    yield Declare(0, CLAIMS + run, (("announced", term),))
     return (yield from _start_term(view, timer, run, token, FIRST_TERM_MS if is_first else 0))
 
 

@@ -6,6 +6,8 @@ off rewrites its lease, it therefore stays below any attempt that began meanwhil
 
 A term comes from its node's clock, so one that nobody has heard of could outrank a later one. An attempt therefore
 first announces its term in an ordinary write, and starts it only if it still has the lease after catching up again.
+The writes of a node that was cut off can replace that announcement, so the run's claim repeats it. A claim has its
+node's time as its timestamp, so only a later clock replaces it.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from protocol.names import RESERVED_KIND
 from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
 
 LEASES = f"{RESERVED_KIND}/runs/{WATCH_KIND}/"
+CLAIMS = f"{RESERVED_KIND}/run-claims/{WATCH_KIND}/"
 TERM = 1_000 << COUNTER_BITS  # one second of timestamps: 65 million writes
 RESULT_LEAD = 1 << 10  # generations; far below a term, and above the copies that others restored and watched unseen
 
@@ -89,7 +92,11 @@ def _last_stamp(ctx: Context, run: str) -> Hlc:
 def next_term(ctx: Context, run: str) -> Hlc:
     """Return the term that an attempt announces. It is above the last one, whether or not that was started."""
     known = current_lease(ctx, run)
-    announced = min(known.announced, FOLLOWED_MAX) if known else 0
+    claim = ctx.current(CLAIMS + run)
+    highest = known.announced if known else 0
+    if claim is not None:
+        highest = max(highest, claim.hlc, number_in(claim.meta, "announced") or 0)
+    announced = min(highest, FOLLOWED_MAX)
     return max(_last_stamp(ctx, run) + TERM, announced + TERM, ctx.now_ms << COUNTER_BITS)
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from protocol.clock import COUNTER_BITS
 from protocol.fleet import Host
+from protocol.leases import tenure
 from protocol.leases.quorum import Quorum
 from protocol.streams import lease_record as leases
 from protocol.streams.lease_record import LEASES, Lease
@@ -24,6 +25,19 @@ def test_a_term_outranks_the_one_that_a_node_with_a_fast_clock_has_announced():
     assert leases.current_lease(ctx, "run7").stamp < AN_HOUR_AHEAD
     bench.done(replace(leases.started("run7", lease), request=2))
     assert leases.current_lease(ctx, "run7").stamp > AN_HOUR_AHEAD
+
+
+def test_a_term_outranks_an_announced_one_that_a_node_without_contact_has_overwritten():
+    bench = Bench().boot().connect("beta", "gamma", "delta")
+    ctx = bench.core.ctx
+    taking = tenure.take(bench.core.streams, None, "run7", "a", has_caught_up=True)
+    for request in (1, 2):
+        bench.done(replace(next(taking), request=request))
+    lease = leases.current_lease(ctx, "run7")
+    unaware = record(LEASES + "run7", 0, meta=Lease("stopped", "b").meta())
+    bench.told("beta", replace(unaware, hlc=lease.stamp + 1))
+    assert leases.current_lease(ctx, "run7").token == "b"
+    assert leases.next_term(ctx, "run7") >= lease.announced + leases.TERM
 
 
 def quorum(present, absent=()):
