@@ -231,7 +231,7 @@ class FakeApi:
         del self.held[name]
         return {"name": name, "state": "deleted"}
 
-    async def rm_listed(self, artifacts: list[Any]) -> JsonObject:
+    async def rm_listed(self, artifacts: list[Any], inputs: bool) -> JsonObject:
         self._enter("rm_listed", artifacts)
         for name, _, _ in artifacts:
             del self.held[name]

@@ -4,7 +4,6 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -94,8 +93,7 @@ def test_the_driver_unlinks_a_held_file_and_reports_it_as_withdrawn(tmp_path: Pa
     held = blobstore.place_at(path)
     assert held is not None
     ctx = SimpleNamespace(blobstore=blobstore, in_thread=asyncio.to_thread, post=posted.append, report=posted.append)
-    executor: Any = SimpleNamespace(context=ctx, _recording=set())
-    asyncio.run(EffectExecutor._unlink(executor, f.Unlink((held,), why=DISK_FULL)))
+    asyncio.run(EffectExecutor(ctx)._unlink(f.Unlink((held,), why=DISK_FULL)))
     assert (posted, blobstore.held()) == ([e.Withdrawn(held, DISK_FULL)], ())
 
 
