@@ -32,6 +32,10 @@ def is_on_fuse(path: Path) -> bool:
     return _type_at(path).partition(".")[0] in ("fuse", "fuseblk")
 
 
+def is_in_memory(path: Path) -> bool:
+    return _type_at(path) in ("tmpfs", "ramfs")
+
+
 def _type_at(path: Path) -> str:
     try:
         with MOUNTS_FILE.open("rb") as mounts:

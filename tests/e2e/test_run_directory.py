@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import tempfile
 
 import pytest
 
@@ -15,6 +16,13 @@ pytestmark = [pytest.mark.processes, pytest.mark.root]
 
 def appending(machine, more=""):
     return ["sh", "-c", f"echo step | tee -a $0/state; {more} exit 3", machine.outputs]
+
+
+def test_a_run_that_is_stored_in_memory_is_not_called_safe(tmp_path):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, Machine(tmp_path / "1") as machine:
+        assert machine.run("run7", appending(machine), "--to", memory) == 3
+        assert "this machine's memory" in machine.said()
+        assert "safe" not in machine.said().replace(str(tmp_path), "")
 
 
 def test_a_run_continues_at_another_mount_point_and_is_not_safe_once_that_is_gone(sshd, tmp_path):  # noqa: F811

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache, cached_property
@@ -21,6 +20,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from tests.support.agents import running
+from tests.support.loop_disks import loop_disk
 from tests.support.rented import KEEPERS, SPORE, Machine, token_of
 
 MEMBERS = {"fleet": KEEPERS, "home": {"home": {}}, "to": {}}
@@ -45,7 +45,9 @@ class SetUp:
         if self.members:
             self.fleet = stack.enter_context(running(MEMBERS[kind]))
         else:
-            self.to = ("--to", stack.enter_context(tempfile.TemporaryDirectory(prefix="my runs ", dir="/dev/shm")))
+            runs = stack.enter_context(loop_disk(folder, 1 << 30)).at / "my runs"
+            runs.mkdir()
+            self.to = ("--to", str(runs))
 
     @cached_property
     def token(self) -> str:

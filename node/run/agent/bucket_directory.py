@@ -14,7 +14,7 @@ from node.objectstore.locations import OWN_FOLDER, VOLUME, directory_in, directo
 from node.run.messages import say
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
-from storage.mounts import is_on_fuse, network_file_system
+from storage.mounts import is_in_memory, is_on_fuse, network_file_system
 
 if TYPE_CHECKING:
     from node.run.options import Options
@@ -55,7 +55,11 @@ def prepare_directory(options: Options) -> bool:
             with suppress(ObjectConflictError):  # another run was first
                 open_bucket(location).put(VOLUME, secrets.token_hex(16).encode())
         local_devices = {folder.stat().st_dev for folder in (Path("/"), *options.folders)}
-        if root.stat().st_dev not in local_devices or network_file_system(root) or is_on_fuse(root):
-            return False
+        is_on_other_device = root.stat().st_dev not in local_devices
+    if is_in_memory(root):
+        say(f"warning: {root} is in this machine's memory; give --to a directory on a volume")
+        return True
+    if is_on_other_device or network_file_system(root) or is_on_fuse(root):
+        return False
     say(f"warning: {root} is on the same local disk as the run or the system; check that its volume is mounted")
     return True

@@ -68,7 +68,7 @@ def closing_message(
     if coverage.gap:
         return f"{result}, but {coverage.gap}"  # another machine would have nothing to continue from
     if is_local:
-        return f"{result}, and is stored in {options.to}, but only on this machine's disk"
+        return f"{result}, and is stored in {options.to}, but only on this machine"
     if left_out:
         return f"{result}, and is safe up to its unfinished save {left_out[0]}{advice}"
     if has_watch:
