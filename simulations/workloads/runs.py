@@ -209,6 +209,8 @@ class Runs:
             self._tidied_ms = self.env.schedule.now_ms
             for node in living:
                 node.handle(CatchUp())  # sooner than the periodic comparison
+            for node in self.users.guests:
+                self._tidy(node)  # only its writer can end an epoch again whose retirement another node has replaced
         up_to_date = [node for node in living if node.core.streams.is_up_to_date()]
         if up_to_date:
             self._tidy(self.random.choice(up_to_date))

@@ -99,6 +99,18 @@ def test_the_last_saves_stay_however_many_logs_change_after_them():
     assert run.steps() == [2, 3]
 
 
+def test_a_writer_ends_its_epoch_again_after_another_node_has_replaced_its_retirement():
+    run = Run()
+    epoch, number = position_of(run.train(1).name)
+    run.move_to(run.train(2))
+    ended = run.view.ctx.current(retirement_name(STREAM, epoch))
+    run.bench.told("gamma", replace(ended, origin="gamma", hlc=ended.hlc + 1, meta=Retirement(through=number).meta()))
+    assert not run.view.epochs(STREAM)[epoch].retirement.ended
+    run.apply(pruning.collect_abandoned(run.view, STREAM))
+    assert run.view.epochs(STREAM)[epoch].retirement.ended
+    assert run.steps() == [1, 2]
+
+
 def test_changes_of_logs_do_not_displace_the_last_changes_of_other_files():
     run = Run(keep_last=2)
     for change in (1, 2, 3, 3, 3, 3, 3):
