@@ -21,6 +21,7 @@ from protocol.guests.walks import Walk, Walks
 from protocol.holds import HELD
 from protocol.placement.ranking import weight
 from protocol.scope import Access, GuestScope
+from protocol.streams.lease_record import CLAIMS, LEASES
 from protocol.streams.trash import DELETED
 from protocol.values import NO_DIGEST, Batch, Hlc, NodeId, Record, Rows
 
@@ -29,6 +30,7 @@ FOLLOWED_MAX = 2  # one may die unnoticed for a while
 RELIST_MS_MIN = 600_000  # a new listing repairs what a failed commit or a member's bulk catch-up left out
 RELIST_SHARE = 100  # listing takes at most a hundredth of the time
 STALLED_MS = 5_000  # a run stops waiting for a listing that has delivered no rows for this long
+_AWAITED = (HELD, DELETED, LEASES, CLAIMS)  # a procedure waits until members have these records
 _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
 
 
@@ -41,7 +43,7 @@ class GuestLink(AntiEntropy):
         self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
         self._listed: dict[NodeId, int] = {}  # when each member's last complete listing was requested
         self._advanced_ms: dict[NodeId, int] = {}  # the last request or arrival of rows in each member's listing
-        self._listed_holds: dict[NodeId, dict[str, Hlc]] = {}  # this guest's holds and deletions that each member has
+        self._confirmed: dict[NodeId, dict[str, Hlc]] = {}  # this guest's records under `_AWAITED` that each member has
         self._heartbeat_ms = 0
 
     @property
@@ -82,15 +84,16 @@ class GuestLink(AntiEntropy):
         return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
 
     def peers_with(self, records: Collection[Record], since_ms: int) -> set[NodeId]:
-        """Return the members that have listed these holds or deletions of this guest."""
-        return {peer for peer, holds in self._listed_holds.items() if all(holds.get(r.name) == r.hlc for r in records)}
+        """Return the members that have listed these holds, deletions, leases or claims of this guest."""
+        return {peer for peer, stamps in self._confirmed.items() if all(stamps.get(r.name) == r.hlc for r in records)}
 
     def on_records(self, peer: NodeId, records: Iterable[Record]) -> None:
         if peer in self._listing:
             self._advanced_ms[peer] = self.ctx.now_ms
         for record in records:
-            if record.origin == self.ctx.node and record.name.startswith((HELD, DELETED)):
-                self._listed_holds.setdefault(peer, {})[record.name] = record.hlc
+            if record.origin == self.ctx.node and record.name.startswith(_AWAITED):
+                stamps = self._confirmed.setdefault(peer, {})
+                stamps[record.name] = max(record.hlc, stamps.get(record.name, 0))
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         self._followed.pop(peer, None)
@@ -101,7 +104,7 @@ class GuestLink(AntiEntropy):
         members = self.members
         for node in self._homes():
             members.connect(node)
-        for state in (self._followed, self._listing, self._listed_holds):
+        for state in (self._followed, self._listing, self._confirmed):
             for peer in [peer for peer in state if peer not in members.sessions]:
                 del state[peer]
         self._follow()

@@ -19,7 +19,7 @@ from protocol.run_states import INTERRUPTED, RUNNING, STOPPED
 from protocol.scope import SLOW_LISTING
 from protocol.streams import holding, order
 from protocol.streams import lease_record as leases
-from protocol.streams.lease_record import CLAIMS, Lease
+from protocol.streams.lease_record import CLAIMS, LEASES, Lease
 from protocol.streams.view import StreamView
 from protocol.values import Hlc, NodeId, Record
 
@@ -91,21 +91,29 @@ def _displace(
     return outcome
 
 
-def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0) -> Procedure[bool]:
-    """Wait until a majority has answered, and up to `for_all_ms` for the other persistent nodes."""
+def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0, names: Sequence[str] = ()) -> Procedure[bool]:
+    """Wait until a majority has answered, and up to `for_all_ms` for the other persistent nodes.
+
+    A peer counts only once it has this node's records with these `names`. One whose disk takes no writes still answers.
+    """
     since_ms, deadline_ms = timer.now_ms(), timer.elapsed_ms() + ANNOUNCE_MS
     all_deadline_ms = timer.elapsed_ms() + for_all_ms
+
+    def informed(answered: set[NodeId]) -> set[NodeId]:
+        own = [record for record in map(view.ctx.current, names) if record and record.origin == view.ctx.node]
+        return answered & view.peers_with(own, since_ms + 1) if own else answered
+
     yield CatchUp(Quorum.of(view).to_dial(), since_ms)
     while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms())):
         quorum, answered = Quorum.of(view), view.level_with(since_ms)
         waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
-        if quorum.may_start_term(answered) and not waits_for_all:
+        if quorum.may_start_term(informed(answered)) and not waits_for_all:
             return True
         if timer.elapsed_ms() >= deadline_ms:
             break
         yield CatchUp(Quorum.of(view).to_dial(), since_ms)
         yield timer.poll_ms
-    return (yield from await_listings(view, timer, since_ms, lambda answered: _is_majority(view, answered)))
+    return (yield from await_listings(view, timer, since_ms, lambda answered: _is_majority(view, informed(answered))))
 
 
 def _is_majority(view: StreamView, answered: set[NodeId]) -> bool:
@@ -149,7 +157,7 @@ def _claim(view: StreamView, timer: Timer, run: str, lease: Lease) -> Procedure[
     if view.members.has_left(lease.node):
         return None
     began_ms = timer.elapsed_ms()
-    yield Declare(0, CLAIMS + run, (("lease", lease.stamp),))
+    yield leases.claimed(view.ctx, run, lease)
     while (newest := leases.current_lease(view.ctx, run)) is None or newest == lease:
         if timer.elapsed_ms() - began_ms > _answer_ms(view, lease.node):
             return None
@@ -166,8 +174,8 @@ def _answer_ms(view: StreamView, writer: NodeId) -> int:
 def _start_term(
     view: StreamView, timer: Timer, run: str, token: str, for_all_ms: int
 ) -> Procedure[Granted | Overtaken]:
-    """Start the announced term once a majority has answered."""
-    has_majority = yield from _reach_majority(view, timer, for_all_ms)
+    """Start the announced term once a majority has stored the announcement."""
+    has_majority = yield from _reach_majority(view, timer, for_all_ms, (LEASES + run, CLAIMS + run))
     lease = leases.current_lease(view.ctx, run)
     if lease is None or lease.token != token:
         return Overtaken()

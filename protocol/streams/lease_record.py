@@ -5,7 +5,7 @@ up with the cluster starts a new term, by a large step. Every other write adds o
 off rewrites its lease, it therefore stays below any attempt that began meanwhile, and so do its snapshots.
 
 A term comes from its node's clock, so one that nobody has heard of could outrank a later one. An attempt therefore
-first announces its term in an ordinary write, and starts it only if it still has the lease after catching up again.
+first announces its term in an ordinary write, and starts it if it still has the lease once a majority has stored that.
 The writes of a node that was cut off can replace that announcement, so the run's claim repeats it. A claim has its
 node's time as its timestamp, so only a later clock replaces it.
 """
@@ -98,6 +98,13 @@ def next_term(ctx: Context, run: str) -> Hlc:
         highest = max(highest, claim.hlc, number_in(claim.meta, "announced") or 0)
     announced = min(highest, FOLLOWED_MAX)
     return max(_last_stamp(ctx, run) + TERM, announced + TERM, ctx.now_ms << COUNTER_BITS)
+
+
+def claimed(ctx: Context, run: str, lease: Lease) -> Declare:
+    """Return the event that asks a lease's writer for a sign of life. It keeps the term that the claim repeats."""
+    known = ctx.current(CLAIMS + run)
+    announced = number_in(known.meta, "announced") if known else 0
+    return Declare(0, CLAIMS + run, (("announced", announced or 0), ("lease", lease.stamp)))
 
 
 def started(run: str, lease: Lease) -> Declare:

@@ -40,7 +40,8 @@ def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
 @pytest.mark.parametrize("scenario", ["runs-home", "runs-bucket"])
 def test_runs_succeed_and_break_no_rule_with_one_member(scenario: str) -> None:
     # A guest with a fast clock deletes the run (110), or starts a term just as it is cut off (227).
-    reports = [run(scenario, seed=seed) for seed in (2, 110, 227)]
+    # The member replaces a guest's last retirement (1017), or cannot store an announcement (1073).
+    reports = [run(scenario, seed=seed) for seed in (2, 110, 227, 1017, 1073)]
     assert [report.violations for report in reports if report.violations] == []
     assert "run_succeeded" in {hit for report in reports for hit, _ in report.bites}
 

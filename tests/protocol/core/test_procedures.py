@@ -57,10 +57,10 @@ def execute(run, procedure, answer_peers):
             answer_peers()
 
 
-def compares_without_holds(bench, peer):
+def compares_without(bench, peer, prefix):
     theirs = MemoryCatalog(bench.fleet.cluster, "peer")
     for page in bench.catalog.rows_pages(1_000):
-        records = tuple(record for record in page.records if "/held/" not in record.name)
+        records = tuple(record for record in page.records if not record.name.startswith(prefix))
         theirs.apply([Batch(Rows(records, page.holdings, page.members))])
     bench.done(e.Received(peer, m.CellsMessage(theirs.sketch().cells(0, PREFIX_CELLS))))
 
@@ -80,7 +80,7 @@ def test_a_hold_is_not_confirmed_while_a_holder_answers_without_having_it():
 
     def answer():
         run.bench.compares("gamma")
-        compares_without_holds(run.bench, "delta")
+        compares_without(run.bench, "delta", "spore/held/")
 
     assert place_hold(run, run.train(1), answer) is HoldOutcome.UNCONFIRMED
 
@@ -165,12 +165,24 @@ def test_a_first_term_waits_briefly_for_the_node_that_may_remember_the_run(knows
         assert outcome.term
 
 
+@pytest.mark.parametrize("lacking", [leases.LEASES, leases.CLAIMS])
+def test_no_term_starts_while_the_peers_answer_without_having_its_announcement(lacking):
+    run = Run()
+
+    def answer():
+        for peer in ("gamma", "delta"):
+            compares_without(run.bench, peer, lacking)
+
+    assert execute(run, tenure.take(run.view, BenchTimer(run.bench), "run7", "own", True), answer) == tenure.Granted(0)
+
+
 class SlowScope:
     """A guest whose members each need some time to list its scope. It serves as the timer, too."""
 
     poll_ms = 100
     page_ms = 500
     sends_rows = False  # while a page is on its way
+    committing = NAMES  # the members that store the guest's records, and so send them back
 
     def __init__(self, listing_ms):
         self.bench = guest_bench().connect(*NAMES)
@@ -189,7 +201,10 @@ class SlowScope:
 
     def post(self, event):
         self.bench.done(event)
-        return self.view.ctx.current(event.name)
+        written = self.view.ctx.current(event.name)
+        for peer in self.committing:
+            self.bench.told(peer, written)
+        return written
 
     def answer(self):
         now_ms = self.bench.now_ms
@@ -229,6 +244,15 @@ def test_a_guest_takes_over_and_concludes_a_run_although_it_lists_its_scope_slow
     assert outcome == tenure.Granted(leases.current_lease(guest.view.ctx, "run7").stamp)
     why, _ = guest.conclude()
     assert not why
+
+
+@pytest.mark.parametrize("listing_ms", [100, 8_000])
+@pytest.mark.parametrize("count", [0, 3, 4])
+def test_a_guest_starts_a_term_only_once_most_members_have_stored_its_announcement(count, listing_ms):
+    guest = SlowScope([listing_ms] * 6)
+    guest.committing = NAMES[:count]
+    outcome = guest.execute(tenure.take(guest.view, guest, "run7", "own", True))
+    assert bool(outcome.term) == (count == 4)
 
 
 @pytest.mark.parametrize(("page_ms", "seconds_max"), [(10**9, 6), (500, ANSWER_SECONDS - STEP_SECONDS)])

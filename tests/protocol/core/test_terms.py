@@ -40,6 +40,21 @@ def test_a_term_outranks_an_announced_one_that_a_node_without_contact_has_overwr
     assert leases.next_term(ctx, "run7") >= lease.announced + leases.TERM
 
 
+def test_a_later_claim_does_not_hide_an_announced_term_that_is_ahead_of_the_clocks():
+    bench = Bench().boot().connect("beta", "gamma", "delta")
+    ctx = bench.core.ctx
+    bench.told("beta", record(LEASES + "run7", 0, meta=Lease("stopped", "b", announced=AN_HOUR_AHEAD).meta()))
+    taking = tenure.take(bench.core.streams, None, "run7", "a", has_caught_up=True)
+    for request in (1, 2):
+        bench.done(replace(next(taking), request=request))
+    lease = leases.current_lease(ctx, "run7")
+    unaware = record(LEASES + "run7", 0, meta=Lease("running", "c").meta())
+    bench.told("beta", replace(unaware, hlc=lease.stamp + 1))
+    bench.done(replace(leases.claimed(ctx, "run7", leases.current_lease(ctx, "run7")), request=3))
+    assert tenure.is_claimed(bench.core.streams, "run7")
+    assert leases.next_term(ctx, "run7") >= lease.announced + leases.TERM
+
+
 def quorum(present, absent=()):
     members = Bench().boot().connect("beta", "gamma", "delta").core.members
     return Quorum(members, frozenset(("beta", "gamma", "delta")), frozenset(absent), present, frozenset())
