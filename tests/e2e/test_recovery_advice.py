@@ -100,7 +100,8 @@ def test_a_refused_join_succeeds_after_its_advice(fleet: LocalFleet) -> None:
     advice = refused("join", word, new, "--node", "new")
     Path(re.search(r"(\S+) is damaged: remove it", advice)[1]).unlink()
     assert spore("join", word, new, "--node", "new").exit_code == 0  # the signed records have restored the token
-    follow(fleet, "new", refused("join", word, new))  # it has an identity
+    assert spore("join", word, new).exit_code == 0  # an ephemeral node may repeat its line
+    follow(fleet, "new", refused("join", word, new, "--node", "other"))  # it has another identity
     assert load_node(new)[0].node == "new"
     follow(fleet, "other", refused("join", word, fleet.folder / "other", "--node", "other"))  # it has no uses left
 
