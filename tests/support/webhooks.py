@@ -29,11 +29,12 @@ class Webhook:
                 status, headers = webhook.refusals.pop(0) if webhook.refusals else (200, {})
                 if status == 200:
                     webhook.received.append({**json.loads(body), "received": time.time()})
+                page = b"" if status == 204 else self.path.encode()  # error pages often repeat the path
                 self.send_response(status)
-                for name, value in {**headers, "Content-Length": str(len(self.path))}.items():
+                for name, value in {**headers, "Content-Length": str(len(page))}.items():
                     self.send_header(name, value)
                 self.end_headers()
-                self.wfile.write(self.path.encode())  # error pages often repeat the path
+                self.wfile.write(page)
 
             def log_message(self, *_: object) -> None:
                 pass
