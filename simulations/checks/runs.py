@@ -74,6 +74,7 @@ class RunSnapshot:
     parent: RunSnapshot | None
     time_ms: int
     saves: int  # of its attempt so far
+    restorable_ms: int = 0  # the skipped time during which it could be restored
 
     def lineage(self) -> Iterator[RunSnapshot]:
         each: RunSnapshot | None = self
@@ -112,6 +113,13 @@ class RunRules:
     def _now_ms(self) -> int:
         return self.oracle.schedule.now_ms + self.skipped_ms
 
+    def skip(self, duration_ms: int) -> None:
+        """Let time pass without events."""
+        self.check()
+        self.skipped_ms += duration_ms
+        for snapshot in self._restorable():
+            snapshot.restorable_ms += duration_ms
+
     # --- what attempts do ---
 
     def began(self, token: str, node: NodeId, has_caught_up: bool, knew: str) -> TrueAttempt:
@@ -141,6 +149,8 @@ class RunRules:
             return
         if snapshot.attempt.has_caught_up and snapshot.attempt.rank >= self._floor_rank:
             self._floor, self._floor_rank = snapshot, snapshot.attempt.rank
+        if snapshot.restorable_ms >= WEEK_MS and not self._is_restorable(snapshot):
+            return  # it had its seven days while its writer was away
         if self._best is not None and self._now_ms() < self._best_until_ms and not self._is_deleted(self._best):
             best = self._best.content.progress
         else:  # older protected snapshots may fill all places, and expire before this one would

@@ -157,8 +157,7 @@ class Runs:
         node.later(2 * POLL_MS, self._tidy, node)
 
     def _skip(self, duration_ms: int) -> None:
-        self.rules.check()
-        self.rules.skipped_ms += duration_ms
+        self.rules.skip(duration_ms)
         for node in self.nodes:
             node.skip_time(duration_ms)
 

@@ -46,6 +46,11 @@ def test_runs_succeed_and_break_no_rule_with_one_member(scenario: str) -> None:
     assert "run_succeeded" in {hit for report in reports for hit, _ in report.bites}
 
 
+def test_a_save_that_a_rollback_abandoned_may_expire_before_its_writer_returns() -> None:
+    report = run("runs-home", seed=7131714561)
+    assert (report.violations, "run_rolled_back" in dict(report.bites)) == ((), True)
+
+
 def scripted() -> World:
     """Return a cluster of three members without faults, in which only the attempts of `play` run."""
     options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
