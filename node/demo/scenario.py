@@ -281,7 +281,11 @@ class Demo:
             yield f"{name} is not known to {asked}"
             return
         origin = self._store_of(found["origin"])
-        stores = sorted(store for store, files in roots.items() if found["blake3"] in files and store != origin)
+        if found.get("stream"):
+            holding = set(self._stores_that_rebuild(asked, name, roots))
+        else:
+            holding = {store for store, files in roots.items() if found["blake3"] in files}
+        stores = sorted(holding - {origin})
         if len(stores) < 2 and name not in risks:
             yield f"{name} is in {len(stores)} other stores ({', '.join(stores)}), and not listed at risk"
         for store, files in roots.items():
@@ -289,8 +293,20 @@ class Demo:
             if len({path.name for path in copies}) < len(copies):
                 yield f"{name} is stored twice in the root of {store}"
         claimed = {self._store_of(h["node"]) for h in found["holders"] if self.fleet.nodes[h["node"]].running}
-        for store in sorted(claimed - {s for s, files in roots.items() if found["blake3"] in files}):
+        for store in sorted(claimed - holding):
             yield f"{store} reports a copy of {name} that it does not have"
+
+    def _stores_that_rebuild(self, asked: str, name: str, stores: Iterable[str]) -> Iterator[str]:
+        """Yield the stores whose root alone gives a live database's newest snapshot, which is stored as segments."""
+        with tempfile.TemporaryDirectory(dir=self.fleet.folder) as scratch:
+            newest = Path(scratch, "newest")
+            self.fleet.spore(asked, "get", name, "-o", str(newest))
+            for store in stores:
+                copy = Path(scratch, store)
+                root = self.fleet.nodes[store].root
+                done = self.fleet.spore(store, "restore", name, str(copy), "--store", str(root), check=False)
+                if done.returncode == 0 and copy.read_bytes() == newest.read_bytes():
+                    yield store
 
     def _check_games(self, asked: str, played: dict[str, int]) -> Iterator[str]:
         """Check that the database copies are intact and contain every game played before the last snapshot."""

@@ -14,6 +14,7 @@ import pytest
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
+from node.demo.scenario import Demo, Screen
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -331,3 +332,20 @@ def test_where_and_ls_describe_the_holders_file_of_a_small_database_that_has_lat
         found, (row,) = fleet.ask("a", "where", name=NAME), fleet.rows("a", "ls")
         assert found["blake3"] == blake3(replica.read_bytes()).hexdigest()
         assert (row["digest"], row.get("stream"), found.get("stream")) == (found["digest"], None, None)
+
+
+def test_the_demo_rebuilds_a_stream_from_each_root_and_notices_a_lost_one() -> None:
+    with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        shows(fleet, "b", f"peers/a/{PATH}", writer.run("dump"))
+        acknowledged(fleet)
+        demo = Demo(fleet, Screen(), 0.0)
+
+        def violations() -> list[str]:
+            return list(demo._check_artifact("a", NAME, {"b": {}, "c": {}, "a": {}}, set()))
+
+        fleet.until(lambda: not violations(), "the demo finds every copy", GENEROUS_SECONDS)
+        fleet.kill("b")
+        fleet.nodes["b"].root.rename(fleet.folder / "lost")
+        assert f"{NAME} is in 1 other stores (c), and not listed at risk" in violations()
