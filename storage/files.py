@@ -23,6 +23,8 @@ from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
+from storage.portable.attributes import set_mode, set_mtime
+
 WRITEV_BUFFERS_MAX = 1024  # IOV_MAX on Linux; a longer vector fails with EINVAL
 FICLONE = 0x40049409  # ioctl(2) _IOW(0x94, 9, int): share the extents of a whole file (btrfs, XFS, bcachefs)
 
@@ -103,10 +105,10 @@ class FileLayer:
         return os.fstat(fd)
 
     def fchmod(self, fd: int, mode: int) -> None:
-        os.fchmod(fd, mode)
+        set_mode(fd, mode)
 
     def futime_ns(self, fd: int, mtime_ns: int) -> None:
-        os.utime(fd, ns=(mtime_ns, mtime_ns))
+        set_mtime(fd, mtime_ns)
 
     def drop_pages(self, fd: int, offset: int = 0, size_bytes: int = 0) -> None:
         """Drop clean pages from the cache, so that the next read goes to the disk. A size of 0 means up to EOF."""

@@ -11,6 +11,7 @@ from node.mirror.endpoint.access import Access
 from node.mirror.permissions import workspace_of
 from protocol.errors import NO_REASON, Reason, code_of
 from protocol.fleet import ExternalStorage, Routing
+from storage.portable.attributes import set_mode
 
 
 def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
@@ -20,7 +21,7 @@ def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: P
     try:
         if not os.path.isdir(folder):
             os.makedirs(folder)
-            os.chmod(folder, root.stat().st_mode & 0o7777)  # the same users may write here as in the root
+            set_mode(folder, root.stat().st_mode & 0o7777)  # the same users may write here as in the root
         if storage.link and os.path.realpath(link) != os.path.realpath(folder):
             os.makedirs(os.path.dirname(link), exist_ok=True)
             with suppress(FileNotFoundError):

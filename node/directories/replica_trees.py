@@ -34,6 +34,7 @@ from storage.blobstore.private import NO_LINK
 from storage.blobstore.safe_paths import checked_parts, refuse_own, rename_new_folder, walk
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import InvalidPathError, NoSpaceError, storage_errors
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.headers import Entry as Member
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -208,7 +209,7 @@ class ReplicaTrees:
         try:
             unchanged = self._unchanged_files(old, hashes) if old else set()
             self._fill(temp_folder, archive, unchanged, self._root / path)
-            os.chmod(temp_folder, (listing.mode | WRITABLE) & ~umask_of(index))
+            set_mode(temp_folder, (listing.mode | WRITABLE) & ~umask_of(index))
             sync_tree(self._files, temp_folder, listing)
             meta = dict(marks.archive_meta(index))
             mark = read_tree(temp_folder).mark
@@ -397,7 +398,7 @@ def _write_file(archive: SnapshotArchive, at: int, path: str, buffer: memoryview
             while piece:
                 written = os.write(fd, piece)
                 piece = piece[written:]
-        os.fchmod(fd, member.mode)
-        os.utime(fd, ns=(mtime_ns, mtime_ns))
+        set_mode(fd, member.mode)
+        set_mtime(fd, mtime_ns)
     finally:
         os.close(fd)

@@ -8,6 +8,8 @@ import stat
 from io import FileIO
 from pathlib import Path
 
+from storage.portable.attributes import set_mode
+
 NODE_FOLDER_MODE = 0o751  # other users can reach a root inside it, but cannot list it
 FOLDER_MODE = 0o700
 FILE_MODE = 0o600
@@ -37,7 +39,7 @@ def _write_durably(path: Path, content: bytes, mode: int) -> None:
     # O_EXCL follows no symlink and reuses no file, so the file never has wider permissions than `mode`.
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     with open(descriptor, "wb") as file:
-        os.fchmod(descriptor, mode)  # an unusual umask must not make a key unreadable for its owner
+        set_mode(descriptor, mode)  # an unusual umask must not make a key unreadable for its owner
         file.write(content)
         file.flush()
         os.fsync(descriptor)

@@ -33,6 +33,7 @@ from storage.blobstore.safe_paths import checked_parts, same_file, signature_of,
 from storage.blobstore.trash import Dropped, OtherFileSystemError, TrashReason
 from storage.errors import FileGoneError, NoSpaceError, StoreError, storage_errors
 from storage.files import FileLayer, opened
+from storage.portable.attributes import set_mode
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import SIDECARS
 from storage.segments.format import SQLITE, Segment, SegmentError
@@ -323,7 +324,7 @@ class ReplicaFiles:
             with assembled(self._blobstore, digests) as assembly:
                 new.finish(assembly, digests)
             mode = marks.mode_of(index) & ~umask_of(index)
-            os.fchmod(new.fd, mode | 0o600)  # the agent must be able to update the file
+            set_mode(new.fd, mode | 0o600)  # the agent must be able to update the file
             os.fsync(new.fd)
             content = text_in(index.meta, marks.CONTENT)
             note = Note(stream, path, content, origin="", hlc=0, inode=os.fstat(new.fd).st_ino)
@@ -344,9 +345,9 @@ class ReplicaFiles:
         with self._lock_of(stream), suppress(OSError, StoreError), closing(self._new_temp_file()) as new:
             self._require_space(stream, place.size, place.path)
             path = self._resolve(place.path)
-            shutil.copy(path, new.path)
+            shutil.copyfile(path, new.path)
             os.pwrite(new.fd, b"\1\1", FORMAT_VERSIONS.start)
-            os.fchmod(new.fd, os.fstat(new.fd).st_mode | 0o600)
+            set_mode(new.fd, path.stat().st_mode | 0o600)
             os.fsync(new.fd)
             if stream in self.notes or _has_changes_beside(path) or not same_file(place, signature_of(path.lstat())):
                 return False

@@ -27,6 +27,7 @@ from node.watch.content import blocks
 from node.workflows.free_space import require_space
 from node.workflows.get.resuming import work_folder
 from storage.errors import StoreError
+from storage.portable.attributes import set_mode
 from storage.portable.destination import Block, save_file
 from storage.portable.errors import DamagedError
 from storage.portable.sqlite_files import SQLITE_MAGIC
@@ -131,7 +132,7 @@ def _assemble(source: ShownSource, tables: Sequence[_Table], kept: Path, mode: i
             with source.showing(sum(table.part.size for table in tables)):
                 _copy_all(source, tables, kept, file.fileno())
             if plain_hash := finish_file(file.fileno(), description):
-                os.fchmod(file.fileno(), os.fstat(file.fileno()).st_mode & (mode | 0o400))
+                set_mode(file.fileno(), os.fstat(file.fileno()).st_mode & (mode | 0o400))
                 os.fsync(file.fileno())
                 return plain_hash
         shutil.rmtree(kept)

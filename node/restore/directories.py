@@ -26,6 +26,7 @@ from node.workflows.get.resuming import work_folder
 from protocol.errors import Code
 from storage.archive.layout import Layout
 from storage.errors import StoreError
+from storage.portable.attributes import set_mode
 from storage.portable.destination import new_folder
 from storage.portable.headers import ZEROS
 from storage.snapshots.archives import archive_of
@@ -67,7 +68,7 @@ def _assemble(source: ShownSource, files: Path, destination: Path) -> dict[str, 
     for entry in entries:
         if entry.type == "d":
             mode = (files / entry.path).stat().st_mode
-            (files / entry.path).chmod(mode & (entry.mode | 0o7700))
+            set_mode(files / entry.path, mode & (entry.mode | 0o7700))
     count = sum(entry.type == "f" for entry in entries)
     return {"size": layout.size, "blake3": _archive_hash(files, entries, layout), "files": count}
 

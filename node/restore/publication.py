@@ -8,7 +8,7 @@ import shutil
 import stat
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -17,10 +17,14 @@ from node.restore.plan import Plan
 from node.restore.staging import set_attributes
 from node.watch.attempts import files_in
 from node.watch.checkpoints import checkpoints_in
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.walk import make_deletable
-from storage.snapshots.entries import ASIDE, RESTORING, Entry
+from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING, Entry
 
 BACKDATED_NS = 2 * 10**9  # some file systems round times to two seconds
+TICK_SECONDS = 0.05
+TICKS_MAX = 42  # until such a time has advanced
+ORDERED_MAX = 6  # each checkpoint may take that long, and scripts load one of the last
 
 
 class Aside:
@@ -71,11 +75,11 @@ def writable(path: str, moved_to: str = "") -> Iterator[None]:
     if not stat.S_ISDIR(mode) or mode & stat.S_IWUSR or os.access(path, os.W_OK):
         yield
         return
-    os.chmod(path, stat.S_IMODE(mode) | stat.S_IWUSR)
+    set_mode(path, stat.S_IMODE(mode) | stat.S_IWUSR)
     try:
         yield
     finally:
-        os.chmod(path if os.path.lexists(path) else moved_to or path, stat.S_IMODE(mode))
+        set_mode(path if os.path.lexists(path) else moved_to or path, stat.S_IMODE(mode))
 
 
 def private_folder(root: str, name: str) -> str:
@@ -108,8 +112,7 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
     """Carry out a plan whose entries are staged. An interrupted call is finished by planning again. Raises OSError."""
     for entry in plan.touched:
         if entry.type == "d" and not os.access(f"{root}/{entry.path}", os.W_OK):
-            with suppress(PermissionError):
-                os.chmod(f"{root}/{entry.path}", 0o700)
+            set_mode(f"{root}/{entry.path}", 0o700)
     files = {entry.path for entry in plan.staged if entry.type != "d"}
     overwritten = {*filter(aside.may_overwrite, files)}  # a reader never finds these missing
     aside.move(path for path in plan.aside if path not in overwritten)
@@ -124,19 +127,54 @@ def publish(root: str, staged: str, plan: Plan, aside: Aside) -> None:
         fsync_folder(Path(root, parent))
     folders = [entry for entry in plan.staged if entry.type == "d"]
     for entry in sorted((*plan.touched, *folders), key=lambda entry: entry.path, reverse=True):
-        with suppress(PermissionError):  # another user's file with the right content
-            set_attributes(f"{root}/{entry.path}", entry)
+        set_attributes(f"{root}/{entry.path}", entry)
 
 
 def backdate(root: str, paths: Iterable[str], before_ns: int, aside: Aside) -> None:
     """Date local checkpoints before a time, or move them aside if that is not permitted. Raises OSError."""
     for path in paths:
-        try:
-            for file, status in files_in(f"{root}/{path}").items():
-                if status.st_mtime_ns >= before_ns:
-                    os.utime(file, ns=(status.st_atime_ns, before_ns - BACKDATED_NS), follow_symlinks=False)
-        except PermissionError:
+        for file, status in files_in(f"{root}/{path}").items():
+            if status.st_mtime_ns >= before_ns:
+                set_mtime(file, before_ns - BACKDATED_NS)
+        if _newest_ns(f"{root}/{path}") >= before_ns:
             aside.move([path])
+
+
+def keep_save_order(root: str, saved_ns: Mapping[str, int], later: Collection[str]) -> int:
+    """Give restored checkpoints their order where times cannot be set, because many scripts load the newest file.
+
+    `later` has the local checkpoints that follow them. Returns the time that others must precede. Raises OSError.
+    """
+    paths = sorted(saved_ns.keys() - later, key=saved_ns.__getitem__)
+    probe = f"{root}/{PUBLISHING}"
+    created_ns = os.stat(probe).st_mtime_ns
+    set_mtime(probe, created_ns - BACKDATED_NS)
+    if os.stat(probe).st_mtime_ns < created_ns:
+        return min(saved_ns.values(), default=0)
+    previous_ns = 0
+    for path in [*paths, *later][-ORDERED_MAX:]:
+        with suppress(FileNotFoundError):
+            previous_ns = _touch_after(f"{root}/{path}", previous_ns)
+    return created_ns + 1
+
+
+def _touch_after(path: str, after_ns: int) -> int:
+    """Advance a checkpoint's times beyond `after_ns` without `utime`, and return the result."""
+    for _ in range(TICKS_MAX):
+        with suppress(OSError):
+            for file, status in files_in(path).items():
+                if stat.S_ISREG(status.st_mode):
+                    with open(file, "r+b") as opened:
+                        opened.truncate(status.st_size)
+            tempfile.NamedTemporaryFile(dir=path).close()  # for the time of a directory
+        if _newest_ns(path) > after_ns:
+            break
+        time.sleep(TICK_SECONDS)
+    return _newest_ns(path)
+
+
+def _newest_ns(path: str) -> int:
+    return max((status.st_mtime_ns for status in files_in(path).values()), default=0)
 
 
 def move(source: str, target: str) -> None:
@@ -151,15 +189,25 @@ def move(source: str, target: str) -> None:
         os.mkdir(holder, 0o700)
         is_folder = stat.S_ISDIR(os.lstat(source).st_mode)
         try:
-            if is_folder:
-                shutil.copytree(source, f"{holder}/copy", symlinks=True)
-            else:
-                shutil.copy2(source, f"{holder}/copy", follow_symlinks=False)
+            _copy(source, f"{holder}/copy")
             _rename(f"{holder}/copy", target)
         finally:
             _remove_folder(holder)
         os.sync()
         (_remove_folder if is_folder else os.unlink)(source)
+
+
+def _copy(source: str, target: str) -> None:
+    """Copy a file or a tree. `shutil.copytree` would fail where modes or times cannot be set."""
+    status = os.lstat(source)
+    if stat.S_ISDIR(status.st_mode):
+        os.mkdir(target, status.st_mode | 0o700)
+        for name in os.listdir(source):
+            _copy(f"{source}/{name}", f"{target}/{name}")
+    else:
+        shutil.copyfile(source, target, follow_symlinks=False)
+    with suppress(OSError):
+        shutil.copystat(source, target, follow_symlinks=False)
 
 
 def _rename(source: str, target: str) -> None:

@@ -27,6 +27,7 @@ from node.restore.source import PARTS_AT_ONCE, READ_ERRORS, Source
 from node.watch.content import blocks
 from node.workflows.free_space import require_space
 from storage.files import FileLayer
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.destination import WRITE_BACK_BYTES, Block, start_write_back
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import remove_empty_folders, walk
@@ -131,8 +132,9 @@ class Staging:
         needed_bytes = sum(piece.length - piece.held for some in pieces.values() for piece in some)
         require_space(self._destination, needed_bytes, self._source.name)
         folders = {entry.path if entry.type == "d" else entry.path.rpartition("/")[0] for entry in entries}
+        modes = {entry.path: entry.mode & 0o777 | 0o700 for entry in entries}  # they stay where `chmod` is refused
         for folder in sorted({*folders, UNFINISHED}):
-            os.makedirs(f"{self._top}/{folder}", exist_ok=True)
+            os.makedirs(f"{self._top}/{folder}", modes.get(folder, 0o777), exist_ok=True)
         read_bytes = self._unpack_all(pieces)
         missing = self._source.missing
         for entry in files:
@@ -144,7 +146,7 @@ class Staging:
         for entry in entries:
             if entry.type == "l":
                 os.symlink(entry.text, f"{self._top}/{entry.path}")
-                os.utime(f"{self._top}/{entry.path}", ns=(entry.mtime_ns,) * 2, follow_symlinks=False)
+                set_mtime(f"{self._top}/{entry.path}", entry.mtime_ns)
         self._sync([entry for entry in files if entry.path not in missing])
         return read_bytes
 
@@ -236,7 +238,7 @@ class Staging:
     def _write(self, reader: PartReader, piece: _Piece) -> None:
         entry, target = piece.entry, f"{self._top}/{piece.entry.path}"
         path = f"{self._top}/{_unfinished_path(entry)}" if _is_resumable(entry) else target
-        fd = os.open(path, CREATE, 0o600)
+        fd = os.open(path, CREATE, entry.mode & 0o777 | 0o600)
         try:
             text = self._copy(reader, piece, fd)
             if self._failed.is_set() or not _is_one_piece(entry):
@@ -285,7 +287,7 @@ class Staging:
 
     def _finish(self, entry: Entry, verify: bool) -> None:
         path = f"{self._top}/{entry.path}"
-        fd = os.open(path, CREATE if verify else FILE_FLAGS, 0o600)
+        fd = os.open(path, CREATE if verify else FILE_FLAGS, entry.mode & 0o777 | 0o600)
         try:
             if verify:
                 os.ftruncate(fd, entry.size)
@@ -309,8 +311,8 @@ class Staging:
 
 
 def set_attributes(target: int | str, entry: Entry) -> None:
-    os.chmod(target, entry.mode & (FOLDER_MODES if entry.type == "d" else FILE_MODES))
-    os.utime(target, ns=(entry.mtime_ns, entry.mtime_ns))
+    set_mode(target, entry.mode & (FOLDER_MODES if entry.type == "d" else FILE_MODES))
+    set_mtime(target, entry.mtime_ns)
 
 
 def _is_one_piece(entry: Entry) -> bool:

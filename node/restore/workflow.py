@@ -25,7 +25,7 @@ from node.restore.local import LocalData
 from node.restore.logs import disguised, update_logs
 from node.restore.plan import Plan, Planner, rename_unfinished
 from node.restore.provenance import release
-from node.restore.publication import Aside, backdate, private_folder, publish, writable
+from node.restore.publication import Aside, backdate, keep_save_order, private_folder, publish, writable
 from node.restore.refresh import Refresh
 from node.restore.retired import kept_snapshots
 from node.restore.selection import Selection, UnmatchedError
@@ -35,6 +35,7 @@ from node.restore.staging import FOLDER_MODES, UNFINISHED, Staging
 from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.walk import files_below, ignore_error
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing
@@ -365,7 +366,8 @@ class _Job:
             return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
         Path(self.root, PUBLISHING).touch()
         self._publish(f"{work}/{TREE}", source, listing, plan, aside)
-        backdate(self.root, plan.backdated, min(listing.index.checkpoints.values(), default=0), aside)
+        later = [each.path for each in checkpoints if each.path in plan.kept and each.path not in plan.backdated]
+        backdate(self.root, plan.backdated, keep_save_order(self.root, listing.index.checkpoints, later), aside)
         try:
             self._ask("restored", path=self.root, snapshot=row["snapshot"])
         except AgentResponseError as error:
@@ -374,9 +376,8 @@ class _Job:
         _clear(Path(work), keeps_saves=bool(self.leave) or self.keep_newer)  # those callers restore the saves next
         self.root_mode.close()
         if not plan.kept:
-            with suppress(PermissionError):
-                os.chmod(self.root, listing.index.mode & FOLDER_MODES)
-                os.utime(self.root, ns=(listing.index.mtime_ns,) * 2)
+            set_mode(self.root, listing.index.mode & FOLDER_MODES)
+            set_mtime(self.root, listing.index.mtime_ns)
         return self._result(row, listing, unfinished, fetched_bytes, aside, plan)
 
     def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
@@ -472,8 +473,7 @@ class _Job:
 def _locked_staging(root: str, destination: Path) -> Iterator[BinaryIO]:
     """Lock `.spore-restore`, and yield the lock's file. Afterwards, delete the directory if it has nothing to reuse."""
     work = private_folder(root, RESTORING)
-    with suppress(PermissionError):
-        os.chmod(work, 0o711)  # noqa: S103 - an agent of another user looks for the file that stops its watch
+    set_mode(work, 0o711)  # an agent of another user looks for the file that stops its watch
     with open(f"{work}/lock", "ab") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

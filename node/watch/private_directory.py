@@ -65,7 +65,10 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
                     earlier.rename(place)
                     earlier.parent.rmdir()
             _make_trusted(place, root)
-            os.utime(place)  # fails unless it is writable, and makes it the one that `private_directory` finds
+            if not os.access(place, os.W_OK):
+                continue
+            with suppress(OSError):  # a mount may refuse this; the writes below have the same effect
+                os.utime(place)  # `private_directory` finds the newest
             with suppress(OSError):  # the disk may be full
                 replace_file(place / SERVED, os.fsencode(os.path.relpath(root, place)), mode=0o644)
                 replace_file(place / ".gitignore", b"*\n", mode=0o644)

@@ -22,6 +22,7 @@ from blake3 import blake3
 from storage.archive.layout import Layout, Listing
 from storage.errors import WrongBytesError
 from storage.files import FileLayer
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.headers import ZEROS, Entry
 from storage.portable.link_targets import LinkTarget
 from storage.portable.no_follow import FILE_FLAGS
@@ -191,8 +192,8 @@ class TreeMaker:
             raise WrongBytesError("the archive's trailer does not match its listing")
         for index, part in moved:
             self._take_part(index, part)
-        os.chmod(self.folder, layout.listing.mode | WRITABLE)
-        os.utime(self.folder, ns=(self._mtime_ns, self._mtime_ns))
+        set_mode(self.folder, layout.listing.mode | WRITABLE)
+        set_mtime(self.folder, self._mtime_ns)
         return Tree(layout.listing, self._inodes, self._mtimes_ns, os.stat(self.folder).st_dev, {})
 
     def _make_small(self, index: int, piece: memoryview) -> None:
@@ -210,10 +211,10 @@ class TreeMaker:
         fd = os.open(f"{self._top}/{entry.path}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode | 0o600)
         try:
             fill(fd)
-            os.utime(fd, ns=(self._mtime_ns, self._mtime_ns))
+            set_mtime(fd, self._mtime_ns)
             status = os.fstat(fd)
             if status.st_mode & MODE_MASK != entry.mode:
-                os.fchmod(fd, entry.mode)
+                set_mode(fd, entry.mode)
         finally:
             os.close(fd)
         self._mtimes_ns[index], self._inodes[index] = status.st_mtime_ns, status.st_ino
@@ -223,8 +224,8 @@ class TreeMaker:
         if os.stat(part).st_size != entry.size:  # truncating always sets the mtime, also of other hard links
             os.truncate(part, entry.size)
         self._files.rename(part, Path(path := f"{self._top}/{entry.path}"))
-        os.chmod(path, entry.mode)
-        os.utime(path, ns=(self._mtime_ns, self._mtime_ns))
+        set_mode(path, entry.mode)
+        set_mtime(path, self._mtime_ns)
         status = os.stat(path)
         self._inodes[index], self._mtimes_ns[index] = status.st_ino, status.st_mtime_ns
 

@@ -46,6 +46,7 @@ from storage.blobstore.under_way import UnderWay
 from storage.blobstore.unpacking import begin_tree
 from storage.errors import InvalidPathError, StoreError, storage_errors
 from storage.files import FileLayer
+from storage.portable.attributes import set_mode
 
 
 class _TempFile(NamedTuple):
@@ -240,7 +241,7 @@ class FolderPublisher:
 
     def _sync(self, record: Record, temp_file: _TempFile) -> _TempFile:
         if umask := umask_of(record):  # the saved listing keeps the original mode, which the digest covers
-            os.chmod(temp_file.path, stat.S_IMODE(os.stat(temp_file.path).st_mode) & ~umask)
+            set_mode(temp_file.path, stat.S_IMODE(os.stat(temp_file.path).st_mode) & ~umask)
         sync_tree(self.trees.files, temp_file.path, temp_file.layout.listing)
         self.trees.save_listing(record.digest, temp_file.layout.listing)
         return temp_file

@@ -8,6 +8,7 @@ Python 3.9, and need only the standard library.
     scan, link_targets    list a directory, and resolve the symlinks that lead out of it
     sources               read a file or directory for `put`, and detect concurrent changes
     destination, extract  verify a download for `get`, and write it atomically
+    attributes            set modes and times where the file system allows that
     sqlite_files          recognize and copy the files of an SQLite database
     errors                exceptions, which the command line and the client convert to their own types
 """

@@ -17,6 +17,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, TypeVar
 
+from .attributes import set_mode, set_mtime
 from .destination import Block
 from .errors import DamagedError
 
@@ -103,7 +104,7 @@ class Download:
             extract_blocks(self.blocks("get", asked), batch_folder)
             for path in paths:
                 os.rename(batch_folder / path, into / path)
-                os.utime(into / path, ns=(rows_at[path]["mtime_ns"],) * 2, follow_symlinks=False)
+                set_mtime(into / path, rows_at[path]["mtime_ns"])
             shutil.rmtree(batch_folder)
 
     def sparse(self, needs: Needs, into: Path, metadata_at: Callable[[str], Path]) -> None:
@@ -125,8 +126,8 @@ class Download:
         for batch in _batches(ranges):
             _scatter(self.blocks("read", {"name": self.name, "version": self.version, "ranges": batch}), batch, into)
         for path, row in rows.items():
-            os.chmod(into / path, row["mode"] & 0o777 | 0o400)
-            os.utime(into / path, ns=(row["mtime_ns"],) * 2)
+            set_mode(into / path, row["mode"] & 0o777 | 0o400)
+            set_mtime(into / path, row["mtime_ns"])
 
     def mark_partial(self, folder: Path) -> None:
         text = f"This directory has only what host {self.host} needs. `spore get {self.name}` fetches all of it.\n"

@@ -48,7 +48,8 @@ LAYERS = {
         core
     """,
     "storage": """
-        files mounts errors portable
+        portable
+        files mounts errors
         archive
         wal manifest blobstore segments snapshots
         offline_disk

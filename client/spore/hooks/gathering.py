@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from spore.hooks.ranks import Ranks
+from spore.portable.attributes import set_mode, set_mtime
 from spore.portable.walk import files_below, ignore_error
 
 PIECE_BYTES = 16 << 20  # files are sent in pieces of this size
@@ -91,8 +91,8 @@ def _publish(files: dict[Path, File]) -> None:
     """Rename the temp files into place. Each keeps its writer's mtime, so that the next save counts as newer."""
     for path, file in files.items():
         temp_file = _temp_file(path)
-        temp_file.chmod(file.mode)
-        os.utime(temp_file, ns=(file.mtime_ns, file.mtime_ns))
+        set_mode(temp_file, file.mode)
+        set_mtime(temp_file, file.mtime_ns)
         temp_file.rename(path)
         _received[path] = File.at(path)
     for path in list(_received)[:-RECEIVED_MAX]:

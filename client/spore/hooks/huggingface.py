@@ -20,6 +20,7 @@ from spore import api
 from spore.hooks import shares
 from spore.hooks.ranks import Ranks
 from spore.hooks.runs import LOGGER, Run
+from spore.portable.attributes import set_mode
 from spore.portable.walk import ignore_error, walk
 
 STATE, INCOMPLETE = "trainer_state.json", "checkpoint-is-incomplete.txt"
@@ -104,7 +105,7 @@ class SporeCallback(Run, TrainerCallback):  # type: ignore[misc]  # checked with
         try:
             shutil.rmtree(links, ignore_errors=True)
             links.mkdir(parents=True)
-            shutil.copymode(folder, links)
+            set_mode(links, folder.stat().st_mode)
             for entry in entries:
                 source = folder.absolute() / entry
                 link = links / entry

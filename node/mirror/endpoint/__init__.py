@@ -10,6 +10,6 @@ verifies them in `staging`, and `commit` renames them into place. docs/internals
 
 # Each module imports only from those before it.
 MODULES = (
-    "channel", "sqlite_files", "disk", "access", "folder", "tree", "globs", "source_file", "sender",
+    "channel", "sqlite_files", "attributes", "disk", "access", "folder", "tree", "globs", "source_file", "sender",
     "index", "destination", "staging", "generations", "commit", "receiver", "service",
 )  # fmt: skip

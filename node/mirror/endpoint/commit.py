@@ -15,6 +15,7 @@ from contextlib import suppress
 from itertools import accumulate, count
 from typing import Callable
 
+from node.mirror.endpoint.attributes import set_mode
 from node.mirror.endpoint.channel import reason
 from node.mirror.endpoint.destination import A_FOLDER, Destination, shortened
 from node.mirror.endpoint.disk import digest_of, has_writer
@@ -71,7 +72,7 @@ class Commit:
             os.rename(staged, name, src_dir_fd=self._staging.descriptor, dst_dir_fd=above)
         status = os.lstat(name, dir_fd=above)
         if entry.kind == FOLDER and status.st_mode & 0o077 != entry.mode & 0o077:
-            os.fchmod(self._folder.inner(path), entry.mode & 0o777 | 0o700)
+            set_mode(self._folder.inner(path), entry.mode & 0o777 | 0o700)
         untouched = entry.kind != FILE or (status.st_size, status.st_mtime_ns) == entry[2:4]
         self._rows[path] = Row(self._place.writer, digest, *entry[2:], self._place.stamp(status) * untouched)
         self._outcome.changes[path] = change, entry.size
@@ -127,7 +128,7 @@ class Commit:
         kept = f"{self._found if row.found else PREVIOUS}/{path}"
         above, name = self._folder.at(path)
         with Folder(descend(place.state, kept.partition("/")[0], make=True)) as top:
-            os.fchmod(top.descriptor, 0o700)  # the file's original directories may have been private
+            set_mode(top.descriptor, 0o700)  # the file's original directories may have been private
             _free_path(top, os.path.join(os.path.dirname(path), name))
         with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
             link_or_rename(above, name, into.descriptor, name, linked=True)

@@ -13,6 +13,7 @@ import time
 from contextlib import contextmanager, suppress
 from typing import Iterator
 
+from node.mirror.endpoint.attributes import set_mode
 from node.mirror.endpoint.channel import EndpointError, reason
 from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import exchange
@@ -48,12 +49,12 @@ def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
 
 
 def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Folder) -> None:
-    os.fchmod(made.descriptor, os.fstat(folder.descriptor).st_mode & 0o777)
+    set_mode(made.descriptor, os.fstat(folder.descriptor).st_mode & 0o777)
     for path, status in found:
         into, name = made.at(path)
         if stat.S_ISDIR(status.st_mode):
             os.mkdir(name, 0o700, dir_fd=into)
-            os.fchmod(made.inner(path), status.st_mode & 0o777 | 0o700)
+            set_mode(made.inner(path), status.st_mode & 0o777 | 0o700)
         else:
             with suppress(FileNotFoundError):
                 os.link(name, name, src_dir_fd=folder.at(path)[0], dst_dir_fd=into, follow_symlinks=False)

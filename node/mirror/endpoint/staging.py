@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from hashlib import sha256
 from typing import NamedTuple
 
+from node.mirror.endpoint.attributes import set_mode, set_mtime
 from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import (
     BLOCK_BYTES,
@@ -172,8 +173,8 @@ def partial_name(path: str) -> str:
 
 
 def set_mode_and_mtime(descriptor: int, entry: Entry) -> None:
-    os.fchmod(descriptor, entry.mode & 0o777 | 0o400)
-    os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
+    set_mode(descriptor, entry.mode & 0o777 | 0o400)
+    set_mtime(descriptor, entry.mtime_ns)
 
 
 def sync_folders(root: int, folders: set[str]) -> None:

@@ -20,6 +20,7 @@ from node.run.checkpoint import auto_resume
 from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWAY_VARIABLE, REQUIRED_VARIABLE, labels
 from node.run.checkpoint.inventory import Checkpoint
 from node.run.options import Options
+from storage.portable.attributes import set_mode
 from storage.portable.no_follow import FOLDER_FLAGS
 
 RESUME_VARIABLE = "SPORE_RESUME_FROM"
@@ -144,7 +145,7 @@ class CommandFiles:
             with suppress(OSError):
                 temporary = self.folder / f".{name}"
                 temporary.write_bytes(os.fsencode(text))
-                temporary.chmod(mode)
+                set_mode(temporary, mode)
                 temporary.rename(self.folder / name)
 
 

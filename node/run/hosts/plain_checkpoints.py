@@ -30,6 +30,7 @@ from node.run.restoring.tidying import HOST
 from node.watch.attempts import files_in
 from node.watch.checkpoints import Found, checkpoints_in
 from protocol.steps import is_called_latest, is_same_step, newest_of, series_key, step_of
+from storage.portable.attributes import set_mtime
 from storage.snapshots.entries import RESTORING, Entry
 from storage.snapshots.listing import Listing
 
@@ -80,8 +81,7 @@ def _mark_copies(folder: Path, paths: Collection[str]) -> None:
     """Mark checkpoints as copies, so that the next attempt does not offer them as this host's own."""
     for path in paths:
         for file, status in files_in(str(folder / path)).items():
-            with suppress(PermissionError):
-                os.utime(file, ns=(status.st_atime_ns, _marked(path, status.st_mtime_ns)), follow_symlinks=False)
+            set_mtime(file, _marked(path, status.st_mtime_ns))
     copies = [found for found in checkpoints_in(folder) if found.path in paths]
     unmarked_ns = {found.path: found.saved_ns for found in copies if not _is_copy(found, {})}
     if unmarked_ns:

@@ -23,6 +23,7 @@ from node.restore.publication import Aside, private_folder
 from node.restore.workflow import SAVES
 from node.workflows.free_space import require_space
 from protocol.errors import Code
+from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.destination import append_blocks
 from storage.portable.errors import FileError
 from storage.portable.shares import PARTIAL, Blocks, Download, Needs, Row
@@ -159,7 +160,7 @@ class SaveDownload:
         path = staging / file["path"]
         held_bytes = path.stat().st_size
         if held_bytes < file["size"]:
-            path.chmod(0o600)
+            set_mode(path, 0o600)
             rest = (file["path"], held_bytes, file["size"] - held_bytes)
             request = {"name": self.save["name"], "version": self.save["digest"], "ranges": [rest]}
             try:
@@ -172,8 +173,8 @@ class SaveDownload:
         if _hash_of(path) != file["blake3"]:
             path.unlink()
             return False
-        path.chmod(file["mode"] & 0o777 | 0o400)
-        os.utime(path, ns=(file["mtime_ns"], file["mtime_ns"]))
+        set_mode(path, file["mode"] & 0o777 | 0o400)
+        set_mtime(path, file["mtime_ns"])
         return True
 
 

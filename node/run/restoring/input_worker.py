@@ -33,6 +33,7 @@ from node.watch.attempts import files_in
 from node.watch.checkpoints import NEVER_FINISHED
 from node.workflows.get.download import fetch
 from protocol.errors import Code, code_of
+from storage.portable.attributes import set_mode
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import Listing, joined
 
@@ -295,7 +296,7 @@ def _delete_download(path: str) -> None:
     user's own data.
     """
     if _is_folder(path):
-        os.chmod(path, 0o700)
+        set_mode(path, 0o700)
         for name in os.listdir(path):
             _delete_download(f"{path}/{name}")
         os.rmdir(path)

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
+from storage.portable.attributes import set_mode
 from storage.portable.destination import Block, append_blocks, write_file
 from storage.portable.errors import DamagedError
 
@@ -180,7 +181,7 @@ class KeptFiles:
         for kept, path, mode in self._finished:
             kept.rename(path)
             if not mode & stat.S_IWUSR:
-                path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IWUSR)
+                set_mode(path, stat.S_IMODE(path.stat().st_mode) & ~stat.S_IWUSR)
         self.ranges, self._finished = [], []
 
 

@@ -339,7 +339,7 @@ def test_a_foreign_or_shorter_renewal_is_refused_and_the_old_certificate_kept(tm
     assert Identity.load(tmp_path / "b", now=NOW) == joined
 
 
-@pytest.mark.parametrize("failing", ["open", "fsync", "rename", "fchmod"])
+@pytest.mark.parametrize("failing", ["open", "fsync", "rename", "chmod"])
 def test_a_failed_replacement_keeps_the_old_file_and_leaves_no_temp_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:

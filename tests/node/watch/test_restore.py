@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -250,3 +251,29 @@ def test_a_listing_creates_no_set_user_id_program(watched: Watched, tmp_path: Pa
     watched.snapshot()
     watched.restore(tmp_path / "back")
     assert (tmp_path / "back/shell").stat().st_mode & 0o7777 == 0o755
+
+
+@pytest.mark.parametrize("refusal", [errno.EPERM, errno.EOPNOTSUPP])
+def test_contents_and_the_order_of_saves_are_restored_where_modes_and_times_are_refused(
+    watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusal: int
+) -> None:
+    names = ["c.safetensors", "a.safetensors", "b.safetensors"]
+    for seconds, name in enumerate(names, 1):
+        os.utime(write(watched.top / name, safetensors(name[0].encode() * 4)), (seconds, seconds))
+    write(watched.top / "start.sh").chmod(0o700)
+    (watched.top / "latest").symlink_to(names[-1])
+    watched.snapshot()
+
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(refusal, os.strerror(refusal))
+
+    for call in ("chmod", "fchmod", "utime"):
+        monkeypatch.setattr(os, call, refuse)
+    back = tmp_path / "back"
+    watched.restore(back)
+    assert (back / "latest").read_bytes() == safetensors(b"bbbb")
+    assert os.access(back / "start.sh", os.X_OK)
+    first, second, third = ((back / name).stat().st_mtime_ns for name in names)
+    assert first < second < third
+    again = watched.restore(back, keep_newer=True)
+    assert (again.fetched_bytes, again.set_aside) == (0, [])
