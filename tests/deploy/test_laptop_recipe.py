@@ -112,7 +112,7 @@ def test_a_run_survives_a_closed_laptop_and_moves_to_the_next_machine(tmp_path: 
 
             # The laptop sleeps, and wakes up without its connections. The machine hears nothing of either.
             agent = psutil.Process(int((laptop.home / ".spore/agent.pid").read_text()))
-            (sleeper,) = [each for each in psutil.Process(tunnel).children() if each.name() == "ssh"]
+            (sleeper,) = [each for each in psutil.Process(tunnel).children(recursive=True) if each.name() == "ssh"]
             agent.suspend()
             sleeper.suspend()
             until(lambda: ":7947 " not in net.run("gpu1", "ss", "-ltn"), "the stale session has released the port")

@@ -93,7 +93,7 @@ def sshd_in(folder: Path, address: str = "127.0.0.1", prefix: tuple[str, ...] = 
     config.write_text(
         f"Port {port}\nListenAddress {address}\nHostKey {host_key}\nAuthorizedKeysFile {folder / 'authorized'}\n"
         f"PidFile {folder / 'pid'}\nStrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n"
-        "UseDNS no\nMaxStartups 100\n"
+        "UseDNS no\nMaxStartups 100\nAddressFamily inet\n"
     )
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen([*prefix, program, "-D", "-e", "-f", str(config)], stdout=log, stderr=log)
