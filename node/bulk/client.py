@@ -18,6 +18,7 @@ from node.bulk.round_trips import RoundTrips
 from node.bulk.speeds import Speeds
 from node.bulk.stream import Stream, StreamBrokenError, Timeouts, sentence_of
 from node.bulk.tls_socket import TlsSocket
+from node.host.tcp import connect
 from node.pki.admission import explain_handshake_error
 from node.pki.tls import IdentityContexts
 from protocol.errors import Code
@@ -242,7 +243,7 @@ class Connections:
         if not match:
             raise StreamBrokenError(f"the address {address!r} of {peer} is not host:port")
         try:
-            sock = socket.create_connection((match[1], int(match[2])), CONNECT_SECONDS)
+            sock = connect((match[1], int(match[2])), CONNECT_SECONDS)
         except (OSError, OverflowError) as error:
             raise UnreachableError(f"{peer} cannot be reached at {address}: {error}") from error
         serial = self._contexts.identity.facts.serial

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, QueryResult, RowQuery
-from node.network.dialer import explain_dial_error
+from node.network.dialer import explain_dial_error, route_to
 from node.pki.admission import PeerRejectedError
 from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
 from protocol.errors import Code, Reason, SporeError
@@ -107,8 +107,8 @@ async def request(
     """
     try:
         async with asyncio.timeout(min(DIAL_SECONDS, seconds)):
-            host, port = split_address(address)
-            reader, writer = await asyncio.open_connection(host, port, ssl=contexts.client(WEB_ALPN), limit=PIECE_BYTES)
+            route = await route_to(split_address(address), DIAL_SECONDS)
+            reader, writer = await asyncio.open_connection(**route, ssl=contexts.client(WEB_ALPN), limit=PIECE_BYTES)
         with closing(writer):
             contexts.check(shown_certificate(writer), expected_node=node)
             writer.write(b"%b HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (line.encode(), len(body), body))

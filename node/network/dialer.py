@@ -9,7 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 import aiohttp
+from aiohttp.client_proto import ResponseHandler
 
+from node.host.tcp import Address, close_unused, connect, proxy_towards, start_attempt
 from node.network.session import CODE_REFUSED, SessionLimits, close_socket
 from node.pki.admission import HandshakeFault, PeerRejectedError, explain_handshake_error
 from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
@@ -60,9 +62,43 @@ class Unreached:
         return sorted(peer for peer, why in self.why.items() if why.code is Code.PEER_REJECTED)
 
 
-def new_client() -> aiohttp.ClientSession:
+async def route_to(address: Address, seconds: float) -> dict[str, Any]:
+    """Return the arguments with which asyncio opens a TLS connection to a node. Raises OSError."""
+    host, port = address
+    if not proxy_towards(address):
+        return {"host": host, "port": port}
+    attempt = start_attempt(connect, address, seconds)
+    try:
+        return {"sock": await asyncio.wrap_future(attempt), "server_hostname": host}
+    except asyncio.CancelledError:
+        attempt.add_done_callback(close_unused)
+        raise
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Lets `node.host.tcp` choose the route wherever a proxy applies."""
+
+    step_seconds: float
+
+    async def _create_connection(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Any],
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - aiohttp's signature
+    ) -> ResponseHandler:
+        address = (req.host, req.port or 443)
+        if not proxy_towards(address):
+            return await super()._create_connection(req, traces, timeout)
+        route = await route_to(address, self.step_seconds)
+        assert isinstance(req.ssl, ssl.SSLContext)
+        _, handler = await self._loop.create_connection(self._factory, ssl=req.ssl, **route)
+        return handler
+
+
+def new_client(connect_seconds: float = 10.0) -> aiohttp.ClientSession:
     """Create the HTTP client for all dials of a node. Requires a running event loop."""
-    connector = aiohttp.TCPConnector(limit=0, force_close=True)  # the caller allows one dial per peer
+    connector = _Connector(limit=0, force_close=True)  # the caller allows one dial per peer
+    connector.step_seconds = connect_seconds / 2  # so that the proxy's refusal is reported, and not the dial's timeout
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None), trust_env=False)
 
 

@@ -118,7 +118,7 @@ class Sessions:
         self._stopping = False
 
     async def start(self) -> None:
-        self._client = new_client()
+        self._client = new_client(self._limits.connect_seconds)
         self._beating = asyncio.create_task(self._beat(), name="heartbeats of sessions")
         self._tasks.add(self._beating)
 

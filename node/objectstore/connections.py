@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import os
 import socket
 import ssl
@@ -13,10 +12,10 @@ from contextlib import suppress
 from functools import cached_property
 from http.client import HTTPConnection, HTTPSConnection
 from io import BufferedReader
-from ipaddress import ip_address, ip_network
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
+from node.host.proxy import parse_proxy, proxy_url
 from node.host.trust_store import fallback_authorities
 from node.objectstore.values import BucketUnusableError
 
@@ -82,17 +81,14 @@ class Connections:
     def _new(self, origin: str) -> Connection:
         parts = urlsplit(origin)
         host, port = parts.hostname or "", parts.port or (80 if parts.scheme == "http" else 443)
-        named = _proxy_for(self._env, parts.scheme, host, port)
-        proxy, headers = urlsplit(named if "://" in named else f"http://{named}"), {}
-        if proxy.username:
-            login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
-            headers["Proxy-Authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
-        peer = (proxy.hostname or "", proxy.port or 80) if named else (host, port)
+        named = proxy_url(self._env, parts.scheme, host, port)
+        proxy = parse_proxy(named)
+        peer = (proxy.host, proxy.port) if named else (host, port)
         if parts.scheme == "http":
-            return Connection(origin, HTTPConnection(*peer, timeout=STALL_SECONDS), headers if named else None)
+            return Connection(origin, HTTPConnection(*peer, timeout=STALL_SECONDS), proxy.headers if named else None)
         http = HTTPSConnection(*peer, timeout=STALL_SECONDS, context=self._context)
         if named:
-            http.set_tunnel(host, port, headers)
+            http.set_tunnel(host, port, proxy.headers)
         return Connection(origin, http)
 
     @cached_property
@@ -115,17 +111,3 @@ def _authorities(bundle: str | None) -> dict[str, Any]:
         return {}
     path = os.path.expanduser(bundle)
     return {"capath" if os.path.isdir(path) else "cafile": path}
-
-
-def _proxy_for(env: Mapping[str, str], scheme: str, host: str, port: int) -> str:
-    """Return the proxy's URL or "". NO_PROXY lists domains, with or without a port, and networks such as 10.0.0.0/8."""
-    proxy = env.get(f"{scheme}_proxy") or env.get(f"{scheme.upper()}_PROXY", "")
-    spared = (env.get("no_proxy") or env.get("NO_PROXY", "")).lower().replace(" ", "").split(",")
-    for name in filter(None, spared if proxy else ()):
-        suffix = f".{name.lstrip('*.')}"
-        if name == "*" or f".{host}".endswith(suffix) or f".{host}:{port}".endswith(suffix):
-            return ""
-        with suppress(ValueError):
-            if ip_address(host) in ip_network(name, strict=False):
-                return ""
-    return proxy

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from node.host.http_request import http_request
+from node.host.tcp import connect_https
 from node.pki.admission import PeerRejectedError, explain_handshake_error
 from node.pki.tls import WEB_ALPN, IdentityContexts
 from protocol.errors import Code, SporeError
@@ -63,9 +64,10 @@ def ask(
 ) -> Answered:
     """Send one request, after `check` has accepted the peer's certificate. Raises IssuerRequestError."""
     host, _, port = address.rpartition(":")
-    connection = http.client.HTTPSConnection(host.strip("[]"), int(port), context=context, timeout=seconds)
-    with _explained(address), contextlib.closing(connection):
-        connection.connect()
+    with (
+        _explained(address),
+        contextlib.closing(connect_https((host.strip("[]"), int(port)), context, seconds)) as connection,
+    ):
         if check is not None:
             assert isinstance(connection.sock, ssl.SSLSocket)
             check(connection.sock.getpeercert(binary_form=True))

@@ -21,6 +21,7 @@ from node.config.local_host import on_this_machine
 from node.host.cloud_detection import detect
 from node.host.http_request import http_request
 from node.host.release import release_name
+from node.host.tcp import connect_https
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
@@ -141,10 +142,7 @@ def _addresses(found: Examination) -> list[tuple[str, str]]:
 def _probe(contexts: IdentityContexts, node: str, address: str) -> Probe:
     """Connect as a member does, and read the node's clock from the `Date` header (RFC 9110, section 6.6.1)."""
     try:
-        host, port = split_address(address)
-        connection = http.client.HTTPSConnection(host, port, context=contexts.client(WEB_ALPN), timeout=ANSWER_SECONDS)
-        with closing(connection):
-            connection.connect()
+        with closing(connect_https(split_address(address), contexts.client(WEB_ALPN), ANSWER_SECONDS)) as connection:
             assert isinstance(connection.sock, ssl.SSLSocket)
             contexts.check(connection.sock.getpeercert(binary_form=True), expected_node=node)
             sent = time.time()
