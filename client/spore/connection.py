@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar, Union
 
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
-from spore.local_socket import SOCKET_NAME, address_of, attached
+from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
 from spore.values import JsonObject
 
@@ -57,7 +57,7 @@ def node_folder(directory: Location | None) -> Path:
     named = directory or os.environ.get("SPORE_DIR")
     if named:
         return Path(named).expanduser()
-    own = Path.home() / ".spore"
+    own = default_folder()
     return SYSTEM_FOLDER if not os.path.exists(own / "identity") and os.path.exists(SYSTEM_FOLDER) else own
 
 

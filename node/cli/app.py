@@ -14,8 +14,7 @@ from typing import Any, NoReturn
 import click
 
 from node.cli.cmd.completion import ARTIFACT, NODE, PATH_TEXT
-from node.cli.options import default_folder
-from node.ipc.address import FOLDER_VARIABLE
+from node.ipc.address import FOLDER_VARIABLE, default_folder
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from protocol.errors import Code
 

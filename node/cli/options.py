@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from node.ipc.address import FOLDER_VARIABLE
+from node.ipc.address import FOLDER_VARIABLE, default_folder
 from node.ipc.client import Client
 from node.render import WIDE
 
@@ -28,8 +28,11 @@ class UserPath(click.Path):
         return super().convert(os.path.expanduser(value), param, ctx)
 
 
-def default_folder() -> Path:
-    return Path.home() / ".spore"
+def usable_default_folder() -> Path:
+    """Return the default data directory of a command that may create an ephemeral node."""
+    from node.enrollment.data_directory import choose_default_folder
+
+    return choose_default_folder()
 
 
 folder_option = click.option(

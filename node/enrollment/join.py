@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from node.enrollment.data_directory import why_unusable
 from node.enrollment.host_entry import PORTS_MAX, Whereabouts
 from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
 from node.enrollment.membership import note_join
@@ -90,11 +91,12 @@ def join_cluster(
 
     `whereabouts` is what the user stated about this machine. `issuers` (name, address) precede those in the token.
 
-    Raises JoinError. An existing identity or an invalid name is rejected before anything is sent.
+    Raises JoinError. The identity, the name and the directory are checked before anything is sent.
     """
     try:
         parsed = parse_token(token)
         _check_expiry(parsed, clock())
+        _check_directory(directory, parsed)
         csr = begin_join(directory, node, anew=anew, pin=parsed.ca_pin)
         with _stopped(directory):
             question = _question(parsed, node, csr, whereabouts or Whereabouts())
@@ -134,6 +136,7 @@ def request_rejoin(
     """Present a token with this node's certificate, which stays as it is. Raises JoinError, IdentityError, OSError."""
     _check_expiry(token, clock())
     directory = identity.folder.parent
+    _check_directory(directory, token)
     question = _question(token, identity.node, begin_join(directory, identity.node, anew=True), whereabouts)
     question |= {"certificate": identity.certificate_pem.decode(), "renewal_csr": identity.renewal_csr().decode()}
     needs_new_key = False
@@ -167,6 +170,11 @@ def _check_expiry(token: Token, now: float) -> None:
     if now > token.expires_at:
         message = "the token has expired: make a new one with `spore token` (or set this machine's clock)"
         raise JoinError(message, Code.TOKEN_INVALID)
+
+
+def _check_directory(directory: Path, token: Token) -> None:
+    if why := why_unusable(directory, token.ephemeral):
+        raise JoinError(f"{why}. The token was not used", why.code)
 
 
 def _forget(directory: Path, node: str) -> None:

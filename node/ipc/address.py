@@ -1,4 +1,4 @@
-"""The address and the size limits of the local socket `DIR/agent.sock`, and the identity of its peer.
+"""The default data directory, the address and size limits of its socket `agent.sock`, and the identity of a peer.
 
 The command line imports this at every start, and the Python client ships it: use only Python 3.9's standard library.
 """
@@ -8,12 +8,14 @@ from __future__ import annotations
 import os
 import pwd
 import socket
+import stat
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 FOLDER_VARIABLE = "SPORE_DIR"
+SUBSTITUTE_PARENTS = ("/var/tmp", "/tmp")  # noqa: S108 - not $TMPDIR, which differs between a job and a later shell
 
 SOCKET_NAME = "agent.sock"
 SECOND_NODES = "clusters"  # has the data directories of the nodes for tokens that this one cannot use
@@ -23,6 +25,25 @@ LINE_BYTES_MAX = 64 << 10  # for a request or a header; a name has at most 1 KiB
 INLINE_BYTES_MAX = 64 << 10  # passed in one piece; it repeats the limit of protocol.effects, which the client lacks
 BLOCK_BYTES = 1 << 20  # larger content is sent in blocks; at this size their overhead is negligible
 CLUSTER_RISKS_MAX = 10_000  # rows of `risk --cluster`; nobody reads more
+
+
+def default_folder() -> Path:
+    """Return `~/.spore`, unless a command has found it unusable on this machine and has created a substitute."""
+    return next(filter(is_own_folder, substitute_folders()), Path.home() / ".spore")
+
+
+def substitute_folders() -> list[Path]:
+    """Return the possible substitutes for `~/.spore`, best first. node/enrollment/install.sh repeats their names."""
+    home = str(Path.home()).rstrip("/").replace("/", "-")
+    return [Path(parent, f"spore-{os.geteuid()}{home}") for parent in SUBSTITUTE_PARENTS]
+
+
+def is_own_folder(path: Path) -> bool:
+    """Whether this user owns a directory. In /tmp, anybody could have put a directory or a symlink under its name."""
+    with suppress(OSError):
+        status = path.lstat()
+        return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return False
 
 
 @contextmanager

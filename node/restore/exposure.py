@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from node.config import load_fleet
+from node.ipc.address import default_folder
 from node.ipc.client import Client
 from node.mirror.ignore_rules import is_git_ignored
 from node.restore.source import Source
@@ -82,7 +83,7 @@ def _warnings(directory: Path, name: str, root: str) -> Iterator[str]:
     folder = shlex.quote(root or "DIRECTORY")
     watch = shlex.quote(name)
     yield f"  printf '%s\\n' '' {shlex.join(rules)} >>{folder}/{IGNORE_FILE}"
-    is_usual = not root or directory == Path.home() / ".spore"
+    is_usual = not root or directory == default_folder()
     option = "" if is_usual else f" --dir {shlex.quote(str(directory))}"
     for command in (
         f"unwatch {watch}",

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from node.ipc.address import default_folder
 from node.run.hosts.launcher import Launch
 from node.run.writer import directories
 
@@ -79,7 +80,7 @@ class Options:
         words = []
         if self.to is not None:
             words += ["--to", self.to]
-        if self.data != Path.home() / ".spore":
+        if self.data != default_folder():
             words += ["--dir", str(self.data)]
         return words
 

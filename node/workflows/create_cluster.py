@@ -5,6 +5,7 @@ from pathlib import Path
 
 from node.config import ConfigError, load_fleet, starter_hosts_file
 from node.config.editing import with_value
+from node.enrollment.data_directory import why_unusable
 from node.host.addresses import source_address
 from node.host.atomic_files import make_node_folder, replace_file
 from node.ipc.errors import EXIT_USAGE, CommandError
@@ -31,6 +32,8 @@ def create_cluster(
     with usage_errors(ConfigError, IdentityError, InvalidNameError, CertificateError, writing=place):
         if (place / IDENTITY_FOLDER).exists():  # `init_identity` would notice only after the hosts file is written
             raise CommandError(f"{place} already has an identity; use another directory", EXIT_USAGE)
+        if why := why_unusable(place, is_ephemeral=False):
+            raise CommandError(why, EXIT_USAGE, code=why.code)
         hosts = _others(others)
         name = _hosts_file(place, cluster, node, address or (_address_towards(hosts) if start else None), hosts, limit)
         return init_identity(place, name, node, now=time.time())

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli.options import command, default_folder
+from node.cli.options import command
+from node.ipc.address import default_folder
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import code_of

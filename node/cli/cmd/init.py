@@ -8,7 +8,8 @@ import click
 
 from node.cli.cmd.completion import offer
 from node.cli.cmd.token import TOKEN_SECONDS
-from node.cli.options import ask, command, default_folder, folder_argument
+from node.cli.options import ask, command, folder_argument
+from node.ipc.address import default_folder
 from node.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 
 

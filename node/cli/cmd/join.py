@@ -3,14 +3,16 @@
 import os
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from node.cli.cmd.init import dir_option, host_name, start_agent
-from node.cli.options import command, folder_argument
+from node.cli.options import command, folder_argument, usable_default_folder
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.errors import CommandError
 
@@ -47,6 +49,7 @@ def join(
     --start any node, that has joined before applies the token and keeps its data.
     """
     from node.enrollment.join import JoinError, join_cluster
+    from node.pki.tokens import TokenError, parse_token
     from node.workflows.background import PEERS_SECONDS, agent_at, is_locked
     from node.workflows.certificates import former_name
     from node.workflows.join_options import read_issuer, read_whereabouts
@@ -55,6 +58,9 @@ def join(
 
     place = folder or directory
     word = sys.stdin.read() if word == "-" else word
+    if not folder and click.get_current_context().get_parameter_source("directory") is ParameterSource.DEFAULT:
+        with suppress(TokenError):  # the join reports it
+            place = usable_default_folder() if parse_token(word).ephemeral else place
     name = node or (former_name(place) if anew else "") or host_name()
     whereabouts, issuers = read_whereabouts(address, laptop, os.environ), read_issuer(issuer)
     whereabouts = replace(whereabouts, limit=limit_setting(limit))

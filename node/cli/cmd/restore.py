@@ -13,6 +13,7 @@ import click
 
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.cli.stores import locations, opened, store_option
+from node.ipc.address import default_folder
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import DIRECTORY
 from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
@@ -316,7 +317,7 @@ def _print_restored(result: "Restored", target: Path) -> None:
 
 def _location_options(directory: Path, to: str | None) -> list[str]:
     options = [] if to is None else ["--to", to]
-    if directory != Path.home() / ".spore":
+    if directory != default_folder():
         options += ["--dir", str(directory)]
     return options
 

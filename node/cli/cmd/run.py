@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from node.cli.options import SECONDS, UserPath, command, default_folder
+from node.cli.options import SECONDS, UserPath, command, usable_default_folder
 from node.ipc.address import FOLDER_VARIABLE
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
     metavar="DIR",
     type=UserPath(),
     envvar=FOLDER_VARIABLE,
-    default=default_folder,
+    default=usable_default_folder,
     help=f"The node's data directory (default: ${FOLDER_VARIABLE}, or ~/.spore).",
 )
 def run(

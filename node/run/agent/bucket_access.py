@@ -20,8 +20,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from node.enrollment.data_directory import choose_default_folder
 from node.host.atomic_files import make_node_folder
 from node.ipc import runs
+from node.ipc.address import default_folder
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.objectstore.configured import location_of
@@ -244,6 +246,8 @@ def _temporary_node(data: Path, location: Location, run: str) -> Iterator[Path]:
     Commands with `--to` need an agent to read a run, also on a machine that has never run it. The node makes no
     scheduled backup, so it prunes nothing of a live run.
     """
+    if data == default_folder():
+        data = choose_default_folder()
     with usage_errors(writing=data):
         make_node_folder(data / "runs")
         directory = Path(tempfile.mkdtemp(prefix=f".{run[:20]}-", dir=data / "runs"))
