@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from aiohttp import web
 
 from node.enrollment.installer import BUNDLE_NAME, BUNDLES, SCRIPT_NAME
+from node.network.dialer import REASON_HEADER
 from node.network.web import PIECE_BYTES, STALL_SECONDS, hung_up
 from node.pki.tokens import TokenStoreDamagedError
 
@@ -47,7 +48,7 @@ class Downloads:
         if state != "valid":
             why = f"its token is {state.replace('_', ' ')}"
             self._context.refusals.refused(f"join-{state}", address, f"a download of spore was refused: {why}")
-            return web.Response(status=403, text=f"{why}; make a new one with `spore invite`\n")
+            return _refusal(403, f"the issuer refused SPORE_TOKEN: {why}; make a new one with `spore invite`")
         path = self._context.directory / BUNDLES / name
         with suppress(OSError):
             if SCRIPT_NAME.fullmatch(name):
@@ -56,7 +57,7 @@ class Downloads:
                 async with self._turns:
                     with await asyncio.to_thread(path.open, "rb") as file:
                         return await self._send(request, file)
-        return web.Response(status=404, text="this issuer does not have that file; run `spore invite` again\n")
+        return _refusal(404, "the issuer no longer has the files of this line; run `spore invite` again")
 
     def _state_of(self, key: str) -> str:
         try:
@@ -81,6 +82,12 @@ class Downloads:
         except (OSError, EOFError):  # includes ConnectionError and TimeoutError
             hung_up(request)
         return response
+
+
+def _refusal(status: int, why: str) -> web.Response:
+    """Build a refusal that the line prints. busybox's wget shows only the reason phrase, which a proxy may replace."""
+    message = f"spore: {why}"
+    return web.Response(status=status, reason=message, headers={REASON_HEADER: message}, text=f"{message}\n")
 
 
 def _read(file: BinaryIO, wanted_bytes: int, allow: Callable[[int], int]) -> bytes:

@@ -1,7 +1,8 @@
 # Installs the standalone bundle, joins the cluster, and runs `spore "$@"`, or without arguments starts the agent.
 #
 # The line of `spore invite` downloads this script from the URL in $_u, compares it with the digest in $_d, and
-# evaluates it from $_s. The issuer puts these variables before it:
+# evaluates it from $_s. It also defines the download function _g, the proxy $_p, and the route $_x that has worked
+# (see installer.py). The issuer puts these variables before the script:
 #
 #   _bundles    one line for each machine type: the type, the archive's SHA-256 and its name
 #   _ephemeral  1 if the token admits ephemeral nodes, whose hostnames need not be unique
@@ -28,14 +29,22 @@ _check_platform() (
     esac
 )
 
-# The issuer sends to eight machines at once, so the others may wait. Like the agent, this uses no proxy.
+# The issuer sends to eight machines at once, so the others may wait.
 _download() {
-    if command -v curl >/dev/null; then
-        curl -fsS -x '' --connect-timeout 30 --speed-time 900 -o "$2" "$1"
-    else
-        http_proxy='' wget -q -T 900 -t 1 -O "$2" "$1"
-    fi
+    for _x in "$_x" ${_p:+"$_p"}; do
+        _g 900 "$1" >"$2" && [ -s "$2" ] && return
+    done
 }
+
+# Prints the default data directory, as node/ipc/address.py finds it.
+_default_data() (
+    name=spore-$(grep ^Uid: /proc/self/status | cut -f3)$(printf %s "${_home%/}" | tr / -)
+    for data in "/var/tmp/$name" "/tmp/$name" "$_home/.spore"; do
+        # shellcheck disable=SC3067 # dash, bash and busybox have -O
+        [ -O "$data" ] && [ ! -L "$data" ] && break
+    done
+    printf %s "$data"
+)
 
 # Deletes what killed installers have left. Other machines may share the directory, and theirs stay for a day.
 # The rename keeps an installer that is alive after all from publishing a partly deleted tree.
@@ -57,7 +66,7 @@ _install() (
     trap 'exit 143' HUP INT TERM
     printf 'spore: installing %s into %s\n' "$_release" "$_prefix" >&2
     _download "${_u%/*}/$_archive" "$work/archive" ||
-        _fail "$_archive cannot be downloaded; nothing was installed. Check the token with \`spore token list\`"
+        _fail "$_archive cannot be downloaded into $_prefix; nothing was installed"
     [ "$(sha256sum <"$work/archive")" = "$_digest  -" ] ||
         _fail "the download does not match its digest; nothing was installed"
     mkdir "$work/tree" && tar -xzf "$work/archive" -C "$work/tree" ||
@@ -124,7 +133,7 @@ _sweep
 [ -e "$_prefix/current" ] || ln -sfn "releases/$_release" "$_prefix/current"
 _link
 _remember
-_data=${SPORE_DIR:-$_home/.spore}
+_data=${SPORE_DIR:-$(_default_data)}
 if [ ! -e "$_data/identity/node.pem" ]; then
     [ "${1:-}$_ephemeral" = run1 ] || _join || exit # `spore run` joins by itself, and waits for the issuer
 elif [ "${1:-}" != run ]; then

@@ -22,15 +22,35 @@ BUNDLES = "bundles"
 BUNDLE_NAME = re.compile(r"spore-(?P<version>[0-9][\w.+]*)-[0-9a-f]{10}-linux-(?P<machine>\w+)\.tar\.gz", re.ASCII)
 SCRIPT_NAME = re.compile(r"[0-9a-f]{64}")
 
+# The body of the shell function `_g SECONDS URL [TIMEOUT_PROGRAM]`, which downloads to standard output through the
+# proxy in $_x, if any. It explains each failure, and returns 1 if another route may help. The script uses it too.
+_DOWNLOAD = (
+    "export LC_ALL=C http_proxy=$_x all_proxy= ALL_PROXY=",  # other users could read a password in an argument
+    'if type curl>/dev/null 2>&1;then c="curl -q -gfsSpD/dev/stderr --connect-timeout 15 -y$1"',
+    'elif wget --help 2>&1|grep -qe "-T[ ,]";then c="wget -SO- -t1 -T$1"',
+    'elif type wget>/dev/null 2>&1;then c="${3:+$3 $1} wget -O-"',  # Debian's busybox crashes on -T
+    'else echo "spore: install curl or wget first">&2;exit;fi',
+    "exec 3>&1 >&2",
+    'e=$($c "$2" 2>&1 >&3)&&exit',
+    'echo "$e"|grep -om1 "spore: .*"&&exit',  # the issuer's refusal
+    'echo "$e"|sed -En "s/[^ ]*@//;/^(curl|wget):|failed|rror|ERROR|writ/p"',  # without the proxy's credentials
+    'echo "$e"|grep -qi writ||'  # a full disk
+    'echo "spore: the issuer at $_a is down or unreachable${_x:+ through the proxy, which may allow only port 443}"',
+    "exit 1",
+)
 # The request has the token's digest, and not the token, because nothing has authenticated the server. The text has
 # neither single quotes nor backslashes, so that every shell passes it on unchanged.
 _STEPS = (
-    "_d={digest}",
-    '_k=$(printf %s "$SPORE_TOKEN"|sha256sum)',
-    "_u=http://{address}{path}${{_k%% *}}/$_d",
-    '_s=$({{ cat ~/.local/share/spore/$_d||curl -gfm30 -x "" $_u||http_proxy= wget -T30 -t1 -O- $_u;}} 2>/dev/null)',
+    '_k=$(printf %s "$SPORE_TOKEN"|sha256sum)||exit 1',
+    "_u=http://$_a" + INSTALL_PATH + "${_k%% *}/$_d",
+    '_p=$(set -f;IFS=", ";for n in localhost 127.0.0.1 ${no_proxy:-$NO_PROXY}',  # busybox ignores NO_PROXY
+    "do case .$_a: in (*.${n#.}:*)exit;esac;done",
+    'echo "${https_proxy:-$HTTPS_PROXY}")',
+    f"_g()({';'.join(_DOWNLOAD)})",
+    'for _x in "" ${_p:+"$_p"};do ${_x:+echo spore: trying HTTPS_PROXY}>&2',
+    '_s=$(cat ~/.local/share/spore/$_d 2>/dev/null||_g 15 "$_u" $(command -v timeout))&&break;done',
     '[ "$(printf %s "$_s"|sha256sum)" = "$_d  -" ]&&eval "$_s"',
-    'echo "spore: no intact installer; issuer down or SPORE_TOKEN expired? Run spore invite">&2',
+    '[ "$_s" ]&&echo "spore: no intact installer; run spore invite again">&2',
     "exit 1",
 )
 
@@ -60,7 +80,7 @@ def install_command(bundles: list[Bundle], token: str, variables: Mapping[str, s
     script = _script(bundles, parsed, limit)
     digest = hashlib.sha256(script).hexdigest()
     replace_file(bundles[0].path.with_name(digest), script, concurrent=True)
-    steps = ";".join(_STEPS).format(digest=digest, address=parsed.addresses[0], path=INSTALL_PATH)
+    steps = ";".join([f"_d={digest}", f"_a={parsed.addresses[0]}", *_STEPS])
     settings = [f"{name}={value}" for name, value in {"SPORE_TOKEN": token, **variables}.items()]
     return shlex.join(["env", *settings, "sh", "-c", steps, "spore"])
 

@@ -17,6 +17,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import logged, running, tool
 from tests.support.bare_machines import BareMachine, add_bundle, bare_machine
+from tests.support.sshd import closed_port
 
 pytestmark = pytest.mark.processes
 GUEST = ("--guest", "--write", "run7/*")
@@ -116,6 +117,24 @@ def test_a_changed_byte_installs_nothing(cluster: LocalFleet, bundle: Path, mach
     (script,) = set(bundle.parent.iterdir()) - {bundle}
     script.write_bytes(b"touch changed; " + script.read_bytes())
     assert_refused(machine, line, "no intact installer")
+
+
+@pytest.mark.parametrize("downloader", ["curl", "wget", "busybox"])
+def test_the_line_names_the_cause_of_a_failed_download(
+    cluster: LocalFleet, bundle: Path, tmp_path: Path, downloader: str
+) -> None:
+    line = invite(cluster, *GUEST)["install_command"]
+    with bare_machine(tmp_path, downloader) as machine:
+        down = machine.paste(line.replace(f"127.0.0.1:{cluster.nodes['a'].port}", closed_port()))
+        assert (down.returncode, "is down" in down.stderr, "TOKEN" in down.stderr) == (1, True, False), down.stderr
+        (refusal,) = machine.paste(line.replace("SPORE_TOKEN=", "SPORE_TOKEN=x")).stderr.splitlines()
+        assert "its token is unknown" in refusal
+        bundle.write_bytes(b"downloaded, and damaged")
+        assert_refused(machine, line, "does not match its digest")
+        bundle.unlink()
+        assert_refused(machine, line, "no longer has the files")
+        (machine.programs / downloader.replace("busybox", "wget")).unlink()
+        assert machine.paste(line).stderr == "spore: install curl or wget first\n"
 
 
 def test_a_missing_revoked_or_expired_token_installs_nothing(

@@ -77,7 +77,8 @@ def bare_machine(folder: Path, downloader: str = "curl") -> Iterator[BareMachine
     home, programs = folder / "home", folder / "bin"
     home.mkdir(parents=True)
     programs.mkdir()
-    for name in (*PROGRAMS.split(), downloader):
+    (programs / downloader.replace("busybox", "wget")).symlink_to(tool(downloader))
+    for name in PROGRAMS.split():
         (programs / name).symlink_to(tool(name))
     listen, closed = free_ports(2)
     env = {
@@ -85,7 +86,7 @@ def bare_machine(folder: Path, downloader: str = "curl") -> Iterator[BareMachine
         "PATH": str(programs),
         "SPORE_LISTEN": f"127.0.0.1:{listen}",
         "SPORE_METADATA_URL": f"http://127.0.0.1:{closed}",
-        "http_proxy": f"http://127.0.0.1:{closed}",  # the agent uses no proxy, so the line must not either
+        "http_proxy": f"http://127.0.0.1:{closed}",  # the agent ignores this variable, so the line must too
     }
     machine = BareMachine(home, programs, env)
     try:
