@@ -138,7 +138,7 @@ class FileLayer:
             return False
         if _libc().syncfs(fd) != 0:
             raise _libc_error()
-        return _linux() >= SYNCFS_REPORTS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
+        return is_synced_as_a_whole(fd)
 
     def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
         """Start the write-back of a range, so that a later fdatasync is faster. Guarantees nothing."""
@@ -297,6 +297,11 @@ def file_system_of(fd: int) -> int:
         return 0
     told = (ctypes.c_ulong * 64)()  # a struct statfs (statfs(2)), which has 120 bytes and starts with the type
     return 0 if _libc().fstatfs(fd, told) != 0 else told[0] & 0xFFFFFFFF
+
+
+def is_synced_as_a_whole(fd: int) -> bool:
+    """Whether a successful `syncfs` has written everything. No probe can show that, so unknown types do not count."""
+    return _linux() >= SYNCFS_REPORTS_SINCE and file_system_of(fd) in SYNCED_AS_A_WHOLE
 
 
 def _linux() -> tuple[int, ...]:

@@ -20,6 +20,13 @@ _NETWORK_TYPE = re.compile(
     r"fuse\.(?:sshfs|glusterfs|ceph|ceph-fuse|s3fs|rclone|gcsfuse|goofys|juicefs|davfs|smbnetfs|"
     r"mount-s3|blobfuse|blobfuse2|beegfs|seaweedfs|weed|moosefs|mfs|cvmfs2|vmhgfs-fuse|curlftpfs)"
 )
+# The empty type stands for a system without mountinfo.
+_LOCAL_TYPE = re.compile(r"|ext[234]|xfs|btrfs|f2fs|zfs|bcachefs|overlay|tmpfs|ramfs|rootfs|vfat|exfat|ntfs3")
+
+
+def may_be_remote(path: Path) -> bool:
+    """Whether other hosts may write to `path`. One host cannot probe that, so every unknown file system counts."""
+    return not _LOCAL_TYPE.fullmatch(_type_at(path))
 
 
 def network_file_system(path: Path) -> str | None:

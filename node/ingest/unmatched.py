@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Literal
 
 from node.ingest.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
-from storage.mounts import network_file_system
+from storage.mounts import may_be_remote
 
 FOLDERS_MAX = 10_000  # about 10 MB; files in further directories are not counted
 CHECKED_FOLDERS_MAX = 200_000  # the limit during a safety check: as many as a scan can queue
@@ -90,7 +90,7 @@ class Count:
         status = os.stat(os.path.join(self._root, path))
         if not path:  # the root starts a new pass
             self._next = {}
-            self._device = None if network_file_system(Path(self._root)) else status.st_dev
+            self._device = None if may_be_remote(Path(self._root)) else status.st_dev
         state, now_seconds = (status.st_dev, status.st_ino, status.st_ctime_ns), time.monotonic()
         folder = self.folders.get(path)
         if folder is None or folder.state != state or folder.due_seconds <= now_seconds or self._is_outdated(folder):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from node.host import inotify
 from node.mirror.endpoint.folder import joined
-from storage.mounts import network_file_system
+from storage.mounts import may_be_remote
 
 EVENTS_MAX = 1024  # per call, so that the caller can check its timers
 MASK = (
@@ -34,7 +34,7 @@ class Notifications:
         self._folders: dict[int, str] = {}  # by watch descriptor; bounded by the kernel's limit
         self._inotify: inotify.Inotify | None = None
         self._poll = select.poll()
-        self.gap = "it is on a network file system" if network_file_system(Path(root)) else ""
+        self.gap = "it may be on a network file system" if may_be_remote(Path(root)) else ""
         try:
             self._inotify = inotify.Inotify()
         except OSError:

@@ -34,7 +34,7 @@ from node.watch.scan import NO_STAMP
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import tick_of
-from storage.mounts import network_file_system
+from storage.mounts import may_be_remote
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 from storage.snapshots.entries import Entry, Extent
@@ -148,7 +148,7 @@ class Databases:
     def update_connection(self, fd: int, database: Database, keep_wal: bool) -> None:
         """Apply `keep_wal` to a live database, unless it is another user's or other hosts may see it."""
         is_own = self._access.user in (0, database.status.st_uid)
-        is_wanted = keep_wal and is_own and network_file_system(Path(self._access.root, database.path)) is None
+        is_wanted = keep_wal and is_own and not may_be_remote(Path(self._access.root, database.path))
         path = f"/proc/self/fd/{database.folder_fd}/{os.path.basename(database.path)}"  # follows no symlink
         self.connections.setdefault(database.path, IdleConnection()).update(fd, path, is_wanted and locks.AVAILABLE)
 
@@ -206,7 +206,7 @@ class Databases:
         last_write_ns = max(status.st_mtime_ns for status in (database.status, *file_statuses))
         if not _wait_until_commits_show(files, last_write_ns):
             entry = entry._replace(stamp=NO_STAMP)  # so that the next scan reads the database again
-        is_remote = network_file_system(Path(files.path)) is not None and not opened_here(Path(files.path))
+        is_remote = may_be_remote(Path(files.path)) and not opened_here(Path(files.path))
         if is_remote or not locks.AVAILABLE:
             return self._store_during_pause(files, entry, old, TICK_NS / SECOND_NS)
         copy = self._copies.pop(database.path, None) or self._new_copy(files.path)  # an exception discards it

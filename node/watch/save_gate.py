@@ -78,7 +78,7 @@ class SaveGate:
         """Raise Deferred while a file of a save is open, and Interrupted if the command never finished one."""
         torn = [path for path in save.files if path in record.mtimes_ns]
         if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
-            useless = set(filter(resembles_save, torn))
+            useless = set(filter(resembles_save, torn - record.marks.keys()))  # a SUSPECT file may be whole
             if useless and save.is_new_directory:
                 useless = set(save.files)
             raise Interrupted(UNCLOSED, save.files.keys() - useless)

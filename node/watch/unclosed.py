@@ -60,11 +60,12 @@ class Mark(StrEnum):
     ORDINARY = "ordinary"  # revokes an earlier line
     LAST = "last"  # the command was aborted soon after it wrote this path, so more files may have been due
     UNWOUND = "unwound"  # likewise, and an exception may have closed it before its end
+    SUSPECT = "suspect"  # counts as UNCLOSED, but the kill is a guess, so the snapshot keeps the content
 
 
 @dataclass(frozen=True, slots=True)
 class UnclosedFiles:
-    """The lines that still apply. `mtimes_ns` has the UNCLOSED paths, and `marks` the others."""
+    """The lines that still apply. `mtimes_ns` has the UNCLOSED and SUSPECT paths, and `marks` all but the UNCLOSED."""
 
     mtimes_ns: dict[str, int] = field(default_factory=dict)
     marks: dict[str, Mark] = field(default_factory=dict)
@@ -79,9 +80,9 @@ class UnclosedFiles:
                 compared = 1 if mark is Mark.CONTINUOUS else len(signature)
                 if signature[:compared] != recorded[:compared]:
                     continue
-                if mark is Mark.UNCLOSED:
+                if mark in (Mark.UNCLOSED, Mark.SUSPECT):
                     found.mtimes_ns[path] = signature[-1]
-                else:
+                if mark is not Mark.UNCLOSED:
                     found.marks[path] = mark
         return found
 

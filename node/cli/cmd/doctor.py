@@ -14,7 +14,13 @@ from node.render.text import counted, plain, print_json
 @command("spore doctor")
 @folder_argument
 @click.option("--test-alert", is_flag=True, help="Only send a test alert to this node's webhook or command.")
-def doctor(folder: Path | None, test_alert: bool, directory: Path, as_json: bool) -> int:
+@click.option(
+    "--volume",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Probe the file system of this directory instead of the node's root.",
+)
+def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory: Path, as_json: bool) -> int:
     """Check this node's set-up and say what to correct.
 
     Checks the agent, the configuration, certificates, ports, clocks, disk caps, rate limits, runs, versions and
@@ -22,16 +28,21 @@ def doctor(folder: Path | None, test_alert: bool, directory: Path, as_json: bool
 
     It connects to up to 32 nodes. A clock that differs by over 2 s is a warning, and by over 5 min a problem. To check
     this node's firewall, run the command on another node.
+
+    It also probes the optional features of the kernel and the file system with temporary files, and says what each
+    missing one costs. A missing feature is neither a problem nor a warning.
     """
     from node.workflows.doctor.alerts import check_alerts, send_test
     from node.workflows.doctor.checks import diagnose
     from node.workflows.doctor.examination import examine
+    from node.workflows.doctor.features import check_features
 
     if test_alert:
         findings = [("alerts", send_test(folder or directory))]
     else:
         found = examine(folder or directory)
         findings = [*diagnose(found), *(("alerts", finding) for finding in check_alerts(found))]
+        findings += [("features", finding) for finding in check_features(found, volume)]
     problems, warnings = (sum(finding.level == level for _, finding in findings) for level in ("problem", "warning"))
     if as_json:
         print_json({"ok": not problems, "findings": [{"check": name, **asdict(each)} for name, each in findings]})

@@ -2,7 +2,8 @@
 
 The kernel closes a killed process's files, and reports that like any other close. `KillMonitor` therefore checks at
 each close whether the file's writer is dying from a signal. The check follows the close by about a millisecond, so a
-file that was closed just before a kill may count as unclosed too. That errs toward the previous version.
+file that was closed just before a kill may count as unclosed too. That errs toward the previous version. If the
+kernel no longer knows how the writer has exited, `lost_writers` applies.
 
 It also records the continuous files (see `written_files`), and the last writes of a command that was aborted.
 """
@@ -13,14 +14,15 @@ import math
 import os
 import select
 import time
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGSEGV
 
+from node.host.process_status import LOST, exit_status, open_pidfd, shows_signals
 from node.ingest.checkpoints.names import is_log
-from node.run.command.processes import FileUse, ProcessTree, exit_status, files_written_by
+from node.run.command.lost_writers import LostWriters
+from node.run.command.processes import FileUse, ProcessTree, files_written_by
 from node.run.command.save_activity import SaveActivity
 from node.run.command.writes import Event, WriteEvents
 from node.run.command.written_files import Write, WrittenFiles
@@ -46,7 +48,12 @@ class _CommandProcess:
     pidfd: int  # -1 if the kernel has none
     is_child: bool  # of `spore run`
     handled: int = 0  # bit N-1 is set if it has ever been seen to catch signal N
-    status: int | None = None  # its wait status, once it is exiting
+    status: int | None = None  # its wait status or LOST, once it is exiting
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it has exited, and neither the kernel nor `reaped` will say how."""
+        return self.status == LOST and not self.is_child
 
 
 class KillMonitor:
@@ -57,10 +64,12 @@ class KillMonitor:
         self._agents = agents
         self._files = WrittenFiles(self._root, globs)
         self._events = WriteEvents(self._root)
+        self._lost_writers = LostWriters(self._root)
         self.activity = SaveActivity(self._root, globs)
         self._processes: dict[int, _CommandProcess] = {}
         self._next_survey_at = 0.0
         self._next_read_at = 0.0
+        self._has_pidfds = True
         self._saw_kill = False  # of any process of the command
         self._stopped_at = math.inf  # when the command was first asked to stop
         self._has_unsurveyed_close = False
@@ -70,7 +79,7 @@ class KillMonitor:
 
     def add_child(self, pid: int) -> None:
         """Track the command's first process, so that its death is noticed even before the first survey."""
-        self._track_process(pid, is_child=True)
+        self._has_pidfds = self._track_process(pid, is_child=True).pidfd >= 0
 
     def before_stop(self) -> None:
         """Note the processes and their open files, because a signal to stop is about to be sent.
@@ -97,6 +106,7 @@ class KillMonitor:
         cpu_seconds = time.thread_time() - cpu_began
         self._next_read_at = time.monotonic() + max(PAUSE_SECONDS_MIN, IDLE_FACTOR * cpu_seconds)
         has_news = self._has_unsurveyed_close or any(not write.is_surveyed for write in self._files.open.values())
+        has_news |= not (self._events.is_watching and self._has_pidfds)  # only a survey finds writes or exits then
         if time.monotonic() >= self._next_survey_at + (0 if has_news else SURVEY_SECONDS_MAX):
             self._survey_processes()
         for other in others:
@@ -131,12 +141,16 @@ class KillMonitor:
         """
         self._record_killed_writes(list(self._processes))
         self._events.close()
+        doubtful_saves = self._lost_writers.doubtful_saves()
+        has_crashed = code in EXCEPTION_CODES or code > 128
         if not succeeded:
-            self._record_last_writes(code)
+            self._record_last_writes(code, has_crashed)
         elif self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
             delete_record(self._root)
+        if not has_crashed:  # the command has chosen its exit code, so their writers have probably finished
+            record_unclosed(self._root, doubtful_saves, Mark.UNWOUND)
 
-    def _record_last_writes(self, code: int) -> None:
+    def _record_last_writes(self, code: int, has_crashed: bool) -> None:
         """Record the files that are cut off, and those that an abort may have separated from the rest of their save.
 
         A command was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
@@ -144,9 +158,11 @@ class KillMonitor:
         recorded = UnclosedFiles.read(self._root).mtimes_ns.keys() | self._continuous
         was_stopped = self._stopped_at < math.inf
         was_killed = code - 128 in ABRUPT
-        has_crashed = code in EXCEPTION_CODES or code > 128
         has_died_of_signal = code > 128 and self._saw_kill and code - 128 != SIGINT  # Python unwinds after Ctrl-C
         may_have_raised = not (was_stopped or has_died_of_signal)
+        for path in self._events.missed_since(time.time() - PAUSE_SECONDS):
+            if path not in self._files.closed and not _is_ignored(path):
+                self._files.record_arrival(path, is_renamed=False)
         written_last = self._files.written_last()
         since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
         for path, write in self._files.closed.items():
@@ -157,7 +173,10 @@ class KillMonitor:
                 record_unclosed(self._root, [path])
             elif (was_stopped or has_crashed) and write.closed_at > since and not is_deliberate:
                 is_unwound = path in written_last and (may_have_raised or write.was_signalled)
-                record_unclosed(self._root, [path], Mark.UNWOUND if is_unwound else Mark.LAST)
+                mark = Mark.UNWOUND if is_unwound or write.has_lost_writer else Mark.LAST
+                if write.has_lost_writer and is_unwound and not write.has_usual_size:
+                    mark = Mark.SUSPECT
+                record_unclosed(self._root, [path], mark)
 
     # --- processes ---
 
@@ -167,10 +186,9 @@ class KillMonitor:
         The monitor checks the tracked processes at each close, to learn whether a kill has closed the file.
         """
         if pid not in self._processes:
-            self._processes[pid] = _CommandProcess(-1, is_child)
-            if hasattr(os, "pidfd_open"):  # conda-forge's Python lacks it
-                with suppress(OSError):  # before Linux 5.3, or forbidden by a container
-                    self._processes[pid].pidfd = os.pidfd_open(pid)
+            pidfd = open_pidfd(pid)
+            was_missed = pidfd < 0 and self._has_pidfds and not is_child  # it was gone before its files were read
+            self._processes[pid] = _CommandProcess(pidfd, is_child, status=0 if was_missed else None)
         return self._processes[pid]
 
     def _survey_processes(self) -> None:
@@ -207,11 +225,11 @@ class KillMonitor:
         return [pid for pid in unreported if pid not in running]
 
     def _exit_status(self, pid: int) -> int:
-        """Return a process's wait status if it is exiting, or else 0."""
+        """Return a process's wait status if it is exiting and the status is known, or else 0."""
         member = self._processes[pid]
         if member.status is None:
             member.status = exit_status(pid, member.pidfd)
-        return member.status or 0
+        return 0 if member.status == LOST else member.status or 0
 
     def _was_killed_during(self, pid: int, write: Write) -> bool:
         """Whether a process is dying from a signal that may have cut a write short.
@@ -239,11 +257,15 @@ class KillMonitor:
         """
         unclosed = []
         closes = self._read_closes()
+        if exited and not shows_signals():  # the process still seemed to run when its files closed
+            closes |= {write.path: write for write in self._files.closed_just_now()}
         for path, write in closes.items():
             possible_writers = write.writers & self._processes.keys() if write.writers else self._processes
             killed = {pid for pid in possible_writers if self._was_killed_during(pid, write)}
             if killed:
                 unclosed.append(write)
+            elif any(self._processes[pid].is_lost for pid in possible_writers):
+                self._record_lost_writer(write)
             crashed = {pid for pid in killed if os.WTERMSIG(self._exit_status(pid)) in ABRUPT}
             if crashed and crashed == write.writers and self.activity.checkpoint_of(path):
                 self._killed_saves.add(path)
@@ -260,6 +282,18 @@ class KillMonitor:
             write.was_killed = not is_usable_without_close(self._root, write.path)
         self._record_continuous([*closes.values(), *self._files.open.values()])
         record_unclosed(self._root, {write.path for write in unclosed if write.was_killed} - self._continuous)
+
+    def _record_lost_writer(self, write: Write) -> None:
+        """Record a file that a kill may have closed. A save after a request to stop is expected to end its writer."""
+        path = write.path
+        is_save = self.activity.checkpoint_of(path)
+        is_settled = write.has_lost_writer or write.was_killed or path in self._continuous
+        if is_settled or not (is_save or write.writers) or is_usable_without_close(self._root, path):
+            return
+        write.has_lost_writer = True
+        record_unclosed(self._root, [path], Mark.UNWOUND)
+        if is_save and write.writers and write.opened_at < self._stopped_at:
+            self._lost_writers.record_save(write)
 
     def _record_continuous(self, writes: Sequence[Write]) -> None:
         """Record the files that have become continuous, and those that the command now writes from their start."""
@@ -282,7 +316,7 @@ class KillMonitor:
         progress, which delays the notice signal.
         """
         suspects: dict[str, Write] = {}
-        for path, event in self._events.read():
+        for path, event in self._read_events():
             if _is_ignored(path):
                 continue
             if event in (Event.ARRIVED, Event.RENAMED):
@@ -299,6 +333,17 @@ class KillMonitor:
                 self._files.record_write(path, event is Event.CREATED, suspects)
         self._files.forget_oldest()
         return suspects
+
+    def _read_events(self) -> Iterator[tuple[str, Event]]:
+        """Yield the queued events. Without inotify, a file has been closed once none of its writers has it open."""
+        yield from self._events.read()
+        if self._events.is_watching:
+            return
+        writers = {pid for write in self._files.open.values() for pid in write.writers}
+        still_open = {path for pid in writers for path in files_written_by(pid, self._root)}
+        for path in self._files.open.keys() - still_open:
+            yield path, Event.MODIFIED
+            yield path, Event.CLOSED
 
 
 def _is_ignored(path: str) -> bool:

@@ -1,4 +1,4 @@
-"""Reads processes, their open files and their exit statuses from /proc, and chooses the recipients of a signal.
+"""Reads processes and their open files from /proc, and chooses the recipients of a signal.
 
 A signal never goes to a whole process group: a trainer fails before it can save if its data loader's workers die first
 (torch/utils/data/_utils/signal_handling.py).
@@ -6,33 +6,21 @@ A signal never goes to a whole process group: a trainer fails before it can save
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import signal
-import struct
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import pairwise
 
+from node.host.process_status import CAUGHT, PARENT, SESSION, STATE, THREADS, stat_fields
+
 SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh", "ksh", "busybox"})
 DEPTH_MAX = 8  # launchers nest less deeply, as in sh, uv, accelerate, torchrun, python
 BASH_SCRIPT = "fd/255"  # bash keeps its script open under this number (shell.c, `open_shell_script`)
 SCRIPT_BYTES_MAX = 1 << 16  # that are searched for a trap; job scripts are far shorter
-PF_EXITING = 0x4  # linux/sched.h
-# linux/pidfd.h, from Linux 6.15
-PIDFD_GET_INFO = 0xC040FF0B
-PIDFD_INFO_EXIT = 0x8
-# Indexes into the result of `_stat_fields`.
-_STATE = 0
-_PARENT = 1
-_SESSION = 3
-_FLAGS = 6
-_CAUGHT = 31
-_EXIT_CODE = 49
-_PIDFD_INFO = struct.Struct("Q52xi")  # the mask of valid fields, and the wait status
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,23 +140,6 @@ def shell_exit_code(status: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def exit_status(pid: int, pidfd: int) -> int | None:
-    """Return the wait status of any process that has begun to exit. None if it still runs, or the status is gone.
-
-    The kill monitor uses this to learn whether a signal has closed a file. Its writer is often no child of this
-    process, so `waitpid` cannot tell.
-    """
-    with suppress(OSError, IndexError):
-        fields = _stat_fields(pid)
-        is_exiting = int(fields[_FLAGS]) & PF_EXITING
-        return int(fields[_EXIT_CODE]) if is_exiting else None
-    with suppress(OSError, ValueError):  # its parent has reaped it, so only the pidfd may still know
-        response = fcntl.ioctl(pidfd, PIDFD_GET_INFO, _PIDFD_INFO.pack(PIDFD_INFO_EXIT, 0))
-        valid_fields, status = _PIDFD_INFO.unpack(response)
-        return int(status) if valid_fields & PIDFD_INFO_EXIT else None
-    return None
-
-
 class FileUse(Enum):
     WRITTEN = auto()
     APPENDED = auto()
@@ -201,12 +172,6 @@ def _open_flags(pid: int, fd: str) -> int:
         return int(file.read().partition(b"flags:")[2].split()[0], 8)
 
 
-def _stat_fields(pid: int) -> list[bytes]:
-    """Return /proc/PID/stat from its third field, because the second may contain anything; see proc_pid_stat(5)."""
-    with open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()
-
-
 def _running() -> Iterator[Process]:
     """Yield each process that is not a zombie. Yields none if /proc shows the ids of another PID namespace.
 
@@ -220,6 +185,6 @@ def _running() -> Iterator[Process]:
         return
     for name in filter(str.isdigit, names):
         with suppress(OSError, IndexError):
-            fields = _stat_fields(int(name))
-            if fields[_STATE] != b"Z":
-                yield Process(int(name), int(fields[_PARENT]), int(fields[_SESSION]), int(fields[_CAUGHT]))
+            fields = stat_fields(int(name))
+            if fields[STATE] != b"Z" or int(fields[THREADS]) > 1:  # the last thread closes the files
+                yield Process(int(name), int(fields[PARENT]), int(fields[SESSION]), int(fields[CAUGHT]))

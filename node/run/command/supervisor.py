@@ -22,6 +22,7 @@ from pathlib import Path
 from signal import SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 from typing import TYPE_CHECKING
 
+from node.host.process_status import shows_signals
 from node.run.command.processes import ProcessTree, send_signal, shell_exit_code
 
 if TYPE_CHECKING:
@@ -267,8 +268,8 @@ class Supervisor:
         handlers = [pid for root in roots for pid in tree.handlers(root, number)]
         if number == SIGUSR1:
             self._stop.usr1_until = time.monotonic() + USR1_SECONDS
-            can_see_processes = bool(tree.children(os.getpid()))
-            if not handlers and self._notice_signal and can_see_processes:
+            can_see_handlers = shows_signals() and tree.children(os.getpid())
+            if not handlers and self._notice_signal and can_see_handlers:
                 self._stop_with(self._notice_signal)
                 return
         send_signal(number, handlers or roots)

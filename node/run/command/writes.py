@@ -54,6 +54,11 @@ class WriteEvents:
         """The descriptor to poll for events, or -1 without inotify."""
         return -1 if self._inotify is None else self._inotify.fd
 
+    @property
+    def is_watching(self) -> bool:
+        """False without inotify, if its watches are used up, and while the root is missing."""
+        return self._folders != {}
+
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
@@ -81,6 +86,15 @@ class WriteEvents:
                     yield from self._arrivals(path)
             elif mask in _EVENTS:
                 yield path, _EVENTS[mask]
+
+    def missed_since(self, unix_time: float) -> Iterator[str]:
+        """Without inotify, yield the paths that were written after a time. Polling misses short writes."""
+        if self.is_watching:
+            return
+        for path, entry in walk(self._root, ignore_error, enters=_is_watched):
+            with suppress(OSError):
+                if entry.stat(follow_symlinks=False).st_mtime > unix_time:
+                    yield path
 
     def _arrivals(self, top: str) -> Iterator[tuple[str, Event]]:
         """Report a new directory, and the files that were written to it before it was watched."""

@@ -50,6 +50,9 @@ class Write:
     is_repeated: bool = False  # the command has earlier written this file or a counterpart from start to end
     was_signalled: bool = False  # it was open when the command was asked to stop
     was_killed: bool = False  # its writer died with the file open
+    has_lost_writer: bool = False  # a possible writer exited as it closed, and the kernel does not say how
+    has_usual_size: bool = False  # that of the last closed file with its pattern
+    follows_lost_writer: bool = False  # that file had a lost writer, and was closed before this one was opened
     outlasted: dict[str, list[Write]] = field(default_factory=dict)  # writes that began and ended within this one
     size: int = 0  # at the close
     sample: bytes = b""
@@ -100,12 +103,17 @@ class WrittenFiles:
         write.closed_at = time.monotonic()
         earlier = self.closed.pop(path, None)
         is_unwatched = earlier is not None and earlier.has_arrived  # it was written before its directory had a watch
+        with suppress(OSError):
+            write.size = os.lstat(f"{self._root}/{path}").st_size
         self._detect_append(write, earlier)
         self.closed[path] = write
         write.is_created |= is_unwatched
         if not (write.is_created or write.is_modified):  # it was mapped, or not written at all
             return
         pattern = pattern_of(path)
+        if (before := self._by_pattern.get(pattern)) is not None:
+            write.has_usual_size = before.size == write.size
+            write.follows_lost_writer = before.has_lost_writer and before.closed_at < write.opened_at
         self._by_pattern[pattern] = write
         for other in self.open.values():
             is_outlasted = other.opened_at < write.opened_at and not write.is_appended
@@ -131,7 +139,6 @@ class WrittenFiles:
         if is_report(path) or resembles_save(path) or self._is_in_a_save(path):
             return
         with suppress(DamagedError), opened(Path(self._root, path)) as file:
-            write.size = os.fstat(file.fileno()).st_size
             write.sample = _sample(file.fileno(), write.size)
             if earlier is not None and write.size < earlier.size:
                 write.is_appended = write.is_recorded = False

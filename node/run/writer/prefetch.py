@@ -21,7 +21,7 @@ from node.ipc import runs
 from node.restore.workflow import discard_staged, stage_newest
 from node.run.command.supervisor import bind_to
 from node.run.restoring.resume import KnownRun, Resumption
-from storage.mounts import is_on_fuse, network_file_system
+from storage.mounts import may_be_remote
 
 DELAY_SECONDS = 1.0  # a live writer usually answers the claim sooner, and nothing is downloaded in vain
 
@@ -50,7 +50,7 @@ def _is_empty_and_local(folder: Path) -> bool:
     Only such a directory is worth a download before this attempt has the lease. On a shared disk that writer may be
     alive, and its own restore would fail on the worker's lock.
     """
-    if network_file_system(folder) is not None or is_on_fuse(folder):
+    if may_be_remote(folder):
         return False
     try:
         return not os.listdir(folder)

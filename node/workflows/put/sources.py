@@ -153,11 +153,11 @@ def _snapshot(source: Source, path: Path, stack: ExitStack) -> int:
     from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
     from node.ingest.sqlite.openers import opened_here
     from node.ingest.sqlite.snapshot import SnapshotError
-    from storage.mounts import network_file_system
+    from storage.mounts import may_be_remote
 
     try:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="spore-put-")))
-        copy = copy_in_use if network_file_system(path) is None or opened_here(path) else copy_quiet
+        copy = copy_in_use if not may_be_remote(path) or opened_here(path) else copy_quiet
         copy(path, folder / "temp", folder / "copy")
         return stack.enter_context((folder / "copy").open("rb")).fileno()
     except (SnapshotError, OSError) as error:

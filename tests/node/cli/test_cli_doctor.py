@@ -123,3 +123,23 @@ def test_du_counts_each_block_once_for_its_purpose(tmp_path: Path) -> None:
     assert megabytes == {"own": 1, "replicas": 1, "trash": 1, "stored": 1, "incoming": 1, "linked": 1, "metadata": 0}
     assert "replicas of other nodes" in spore("du", directory).stdout
     assert spore("du", tmp_path).exit_code == 2
+
+
+def test_doctor_names_a_missing_feature_and_its_cost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError
+
+    directory = create(tmp_path / "node")
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    before = spore("doctor", directory, "--volume", volume).stdout
+    (tmp_path / "mountinfo").write_text(f"1 1 0:9 / {volume} rw - fuse mfs#pool:9421 rw\n")
+    monkeypatch.setattr("storage.mounts.MOUNTS_FILE", tmp_path / "mountinfo")
+    monkeypatch.setattr(os, "link", refuse)
+    after = spore("doctor", directory, "--volume", volume).stdout
+    assert "without hard links" not in before
+    assert "without hard links, spore copies or renames files; cost: more disk space" in after
+    assert "without a local file system" in after
+    assert "without signal details" not in after
+    assert all(line.startswith("ok") for line in after.splitlines() if "cost:" in line)
+    assert not os.listdir(volume)

@@ -220,7 +220,7 @@ def test_no_file_of_the_directory_stays_open_and_an_idle_copy_is_freed(bench: Be
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_database_of_another_host_is_copied_as_bytes(bench: Bench, monkeypatch, mode: str) -> None:
-    monkeypatch.setattr(databases, "network_file_system", lambda path: "nfs4")
+    monkeypatch.setattr(databases, "may_be_remote", lambda path: True)
     monkeypatch.setattr(databases, "opened_here", lambda path: False)
     monkeypatch.setattr(database_copy, "DatabaseSource", None)
     bench.start(mode)

@@ -69,6 +69,14 @@ def test_a_torn_file_does_not_undo_an_unrelated_save(run, torn):
     assert run.files()["state.chk"] == NEW
 
 
+def test_a_suspect_save_is_kept_beside_its_predecessor(run):
+    run.saved_earlier("state.chk")
+    write(run.top / "state.chk", NEW * 2)
+    run.mark("state.chk", Mark.SUSPECT)
+    run.update(ended=True)
+    assert run.files() == {"state.chk": OLD, "state.chk~incomplete": NEW * 2}
+
+
 def test_a_counter_goes_back_with_its_interrupted_save(run):
     write(run.top / "step.txt", b"9")
     run.saved_earlier("state.chk")

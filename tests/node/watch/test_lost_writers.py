@@ -1,0 +1,88 @@
+"""Tests the kill monitor on hosts that lack optional features. Each test drives it by hand, so that there is no race."""
+
+import errno
+import os
+import subprocess
+
+import pytest
+
+from node.host import inotify, process_status
+from node.run.command import kills
+from node.watch.unclosed import Mark, UnclosedFiles
+
+SAVE = "state.chk"
+
+
+class Launcher:
+    """A shell that has reaped each of its writers before the monitor sees the close."""
+
+    def __init__(self, folder, shell):
+        self.folder = folder
+        self.shell = shell
+        self.monitor = kills.KillMonitor(folder, ())
+        self.monitor.add_child(shell.pid)
+
+    def ask(self, line):
+        self.shell.stdin.write(f"{line}\n".encode())
+        self.shell.stdout.readline()
+        self.monitor.wait(0)
+        self.monitor._survey_processes()
+
+    def save(self, size, ending, name=SAVE):
+        self.ask(f"sh -c 'exec 3>{name}; printf %{size}s x >&3; echo; read go; {ending}'; echo")
+        self.ask("go")
+
+    def save_and_stay(self, size):
+        self.ask(f"exec 3>{SAVE}; printf %{size}s x >&3; echo")
+        self.ask("exec 3>&-; echo")
+
+    def marks(self):
+        return UnclosedFiles.read(str(self.folder)).marks
+
+
+def no_inotify():
+    raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+
+@pytest.fixture(params=["Linux 5.4", "no pidfds", "no inotify"])
+def launcher(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(process_status, "PIDFD_GET_INFO", 0)
+    if request.param == "no pidfds":
+        monkeypatch.setattr(kills, "open_pidfd", lambda pid: -1)
+    if request.param == "no inotify":
+        monkeypatch.setattr(inotify, "Inotify", no_inotify)
+    loop = ["sh", "-c", 'while read -r line; do eval "$line"; done']
+    with subprocess.Popen(loop, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as shell:
+        yield Launcher(tmp_path, shell)
+
+
+@pytest.mark.parametrize(("code", "mark"), [(1, Mark.SUSPECT), (0, Mark.UNWOUND), (99, Mark.UNWOUND)])
+def test_a_killed_save_is_in_doubt_each_time(launcher, code, mark):
+    for _ in range(2):
+        launcher.save_and_stay(900)
+        assert not launcher.marks()
+        launcher.save(899, "kill -9 $$")
+        assert launcher.marks() == {SAVE: Mark.SUSPECT}
+    launcher.monitor.finish(code == 0, code)
+    assert launcher.marks() == {SAVE: mark}
+
+
+def test_the_saves_of_a_helper_count_until_the_command_crashes(launcher):
+    for step in (1, 2):
+        launcher.save(900 + step, "exit", f"state_{step}.chk")
+    assert launcher.marks() == {"state_1.chk": Mark.UNWOUND, "state_2.chk": Mark.UNWOUND}
+    launcher.monitor.finish(False, 1)
+    assert launcher.marks()["state_2.chk"] is Mark.SUSPECT
+
+
+def test_a_save_of_the_usual_size_counts(launcher):
+    launcher.save_and_stay(900)
+    launcher.save(900, "exit")
+    launcher.monitor.finish(False, 1)
+    assert launcher.marks() == {SAVE: Mark.UNWOUND}
+
+
+def test_a_write_between_two_surveys_is_found_after_a_crash(launcher):
+    launcher.ask("echo x > a; echo")
+    launcher.monitor.finish(False, 1)
+    assert launcher.marks() == {"a": Mark.UNWOUND}
