@@ -13,9 +13,9 @@ import os
 import signal
 import time
 from collections.abc import MutableMapping
-from pathlib import Path
 from typing import NoReturn
 
+from node.host.process_status import stat_fields
 from node.host.restart import EXIT_FAILED, HELD_SIGNALS
 
 VARIABLE = "SPORE_SUPERVISOR"  # the supervisor's process id, so that a restarted agent does not fork again
@@ -68,7 +68,7 @@ def _supervise(agent: int, awaited: set[signal.Signals]) -> NoReturn:
 
 def _pending_status(agent: int) -> int | None:
     """The wait status of a process that has begun to exit; None while it runs."""
-    fields = Path(f"/proc/{agent}/stat").read_bytes().rpartition(b")")[2].split()  # from the third field on
+    fields = stat_fields(agent)  # from the third field on
     return int(fields[EXIT_CODE_FIELD - 3]) if int(fields[FLAGS_FIELD - 3]) & PF_EXITING else None
 
 

@@ -134,7 +134,7 @@ FEATURES = (
     Feature(
         "extended attributes",
         "NFS before 4.2, many FUSE mounts",
-        lambda scratch: hasattr(os, "setxattr") and os.setxattr(scratch.target, "user.spore.probe", b"x"),
+        lambda scratch: os.setxattr(scratch.target, "user.spore.probe", b"x"),
         "the labels of a run's directory are read from files",
         "the labels do not follow a directory that is moved",
     ),
@@ -162,7 +162,7 @@ FEATURES = (
     Feature(
         "`O_TMPFILE`",
         "NFS, most FUSE mounts",
-        lambda scratch: hasattr(os, "O_TMPFILE") and os.close(os.open(scratch.target.parent, os.O_RDWR | os.O_TMPFILE)),
+        lambda scratch: os.close(os.open(scratch.target.parent, os.O_RDWR | os.O_TMPFILE)),
         "`spore transfer` gives its temporary files names",
         "a killed transfer can leave them behind",
     ),
@@ -191,6 +191,6 @@ def missing_features(folder: Path) -> list[Feature]:
 
 
 def _is_present(feature: Feature, scratch: Scratch) -> bool:
-    with suppress(OSError):
+    with suppress(OSError, AttributeError):  # Python may lack the call
         return feature.probe(scratch) is not False
     return False

@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from node.host.atomic_files import open_lock
+from node.host.process_status import stat_fields
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
 from node.ipc.errors import AgentStartingError, CommandError, NoAgentError
@@ -137,7 +138,7 @@ def start(directory: Path, peers_seconds: float) -> int:
 def started_here(directory: Path, process: int) -> bool:
     """Return whether `process` is an agent that this module started, or the child of that agent's supervisor."""
     try:
-        parent = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[1]
+        parent = stat_fields(process)[1]
         recorded = (directory / PROCESS).read_bytes().strip()
     except OSError:
         return False

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from node.host.process_status import stat_fields
 from node.ipc.client import Client, patient
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgentError
 from node.workflows import background, systemctl
@@ -238,7 +239,7 @@ def _await_exit(process: int, directory: Path) -> None:
 def _runs(process: int) -> bool:
     """Return whether a process is alive. A zombie stays in /proc until its parent reaps it; see proc_pid_stat(5)."""
     try:
-        fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+        fields = stat_fields(process)
     except (FileNotFoundError, ProcessLookupError):
         return False
     state = fields[0]

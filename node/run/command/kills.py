@@ -229,7 +229,7 @@ class KillMonitor:
         member = self._processes[pid]
         if member.status is None:
             member.status = exit_status(pid, member.pidfd)
-        return 0 if member.status == LOST else member.status or 0
+        return 0 if member.status is None or member.status == LOST else member.status
 
     def _was_killed_during(self, pid: int, write: Write) -> bool:
         """Whether a process is dying from a signal that may have cut a write short.

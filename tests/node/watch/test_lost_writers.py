@@ -1,4 +1,4 @@
-"""Tests the kill monitor on hosts that lack optional features. Each test drives it by hand, so that there is no race."""
+"""Tests the kill monitor on hosts that lack optional features. Each test drives it by hand, to avoid races."""
 
 import errno
 import os

@@ -9,8 +9,8 @@ that are missing. Where Python lacks a system call, as the standalone bundle's d
 LOST_STATUSES = """\
 ## Lost exit statuses
 
-Before Linux 6.15, a killed writer below a launcher can look like a helper such as `cp`, which closes its file and exits.
-If the format has no end mark, the save counts as interrupted in these cases:
+Before Linux 6.15, a killed writer below a launcher can look like a helper such as `cp`, which closes its file and
+exits. If the format has no end mark, the save counts as interrupted in these cases:
 
 - It is shorter than the save before, by more than the usual variation.
 - Its size is new, and the command crashes just afterwards.
