@@ -20,7 +20,7 @@ from protocol.runs.health import RunHealth, is_recent
 from protocol.runs.progress import IsDurable
 from protocol.shares.saves import Save
 from protocol.steps import step_of
-from protocol.streams.order import snapshots_of
+from protocol.streams.order import required_generation, snapshots_of
 from protocol.streams.save_order import is_abandoned, is_continued, is_run, rollback_of, run_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of, taken_at
 from protocol.streams.view import StreamView
@@ -74,6 +74,8 @@ class StreamRows:
             described = self.snapshot(index)
             was_stored = described["durable"] or view.was_stored(index)
             rows.append({**described, "available": view.is_available(index), "was_stored": was_stored, **retention})
+            rows[-1]["watch"] = Summary.of(index).watch
+            rows[-1]["generation"] = required_generation(view, name, index)
             await asyncio.sleep(0)
         return rows
 

@@ -10,6 +10,8 @@ from typing import Any
 
 from node.ingest.checkpoints.inspection import has_writer
 from node.ingest.checkpoints.names import is_log
+from node.restore.attempt_label import AttemptLabel
+from node.restore.interrupted import interrupted_save
 from node.restore.source import Source
 from node.watch.attempts import files_in, last_attempt, write_of
 from node.watch.checkpoints import Found
@@ -36,19 +38,28 @@ class LocalData:
         """`rows` describes the snapshot of `source`, followed by the earlier ones."""
         inode = source.continuing_directories.get(root)
         is_superseded = root in source.superseded_directories
-        directory = Directory(
+        registered = Directory(
             attempt=last_attempt(source.directory, source.name, root),
             continues=inode in (0, os.stat(root).st_ino) and not is_superseded,
             is_superseded=is_superseded,
         )
         row, *earlier = rows
+        folder = Path(root)
+        label = AttemptLabel.read(folder, source.directory, source.name)
+        remembered = label.relation_to(row, folder, source.directory)
+        directory = local_files.best_informed(registered, remembered, label.recorded_ns)
+        by_path = {found.path: found for found in checkpoints}
+        if directory.is_remembered and directory.continues and directory.attempt:
+            killed_at = None if label.ended_ns else directory.attempt.ended_ns / 1e9
+            for path in interrupted_save(root, listing, killed_at):
+                by_path[path] = Found(path, step=None, whole=False, saved_ns=0)
         snapshot = Snapshot(
             checkpoints=tuple(listing.index.checkpoints),
             taken_ns=int(row["time"] * 1e9),
             is_partial=row["partial"],
             went_back=local_files.went_back(row["checkpoint"], [each["checkpoint"] for each in earlier]),
         )
-        return LocalData(root, listing, {found.path: found for found in checkpoints}, directory, snapshot)
+        return LocalData(root, listing, by_path, directory, snapshot)
 
     def choose(self, path: str, sidecars: Collection[str] = ()) -> Choice:
         """Decide about a path that differs from the snapshot. A database and its `sidecars` are one unit."""
@@ -58,7 +69,7 @@ class LocalData:
             return Choice.KEEP  # the shell or the scheduler has opened it for the attempt that is starting
         statuses = [os.lstat(f"{self.root}/{each}") for each in (path, *sidecars)]
         statuses += self._files(path).values()
-        local = Local(path, tuple(map(write_of, statuses)), self.listing.get(path) is not None)
+        local = self._described(path, statuses, [path], self.listing.get(path) is not None)
         return local_files.choose_file(local, self.directory, self.snapshot)
 
     def checkpoints_below(self, folder: str) -> list[str]:
@@ -74,8 +85,15 @@ class LocalData:
         if is_listed and not changed:
             return Choice.SET_ASIDE
         replacing = [path for path in changed if self.listing.get(path) is not None]
-        local = Local(found.path, tuple(write_of(files[path]) for path in replacing or changed or files), is_listed)
+        local = self._described(
+            found.path, [files[path] for path in replacing or changed or files], replacing, is_listed
+        )
         return local_files.choose_checkpoint(local, self.directory, self.snapshot)
+
+    def _described(self, path: str, statuses: list[os.stat_result], replaced: list[str], is_listed: bool) -> Local:
+        written_ns = max((status.st_mtime_ns for status in statuses), default=0)
+        is_older = any(entry and written_ns < entry.mtime_ns for entry in map(self.listing.get, replaced))
+        return Local(path, tuple(map(write_of, statuses)), is_listed, is_older)
 
     def _is_unchanged(self, path: str, status: os.stat_result) -> bool:
         entry = self.listing.get(path)

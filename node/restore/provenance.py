@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
 
+from node.restore.attempt_label import AttemptLabel
 from node.restore.labels import read_label, write_label
 
 LABEL = "run"
@@ -67,3 +68,5 @@ def release(folder: Path, data: Path, name: str, has_other_files: bool) -> None:
     earlier = Provenance.read(folder, data)
     if not has_other_files or earlier is None or earlier.run == run:
         Provenance(run, is_released=True).write(folder, data)
+    if not has_other_files:
+        AttemptLabel().write(folder, data)

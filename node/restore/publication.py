@@ -151,7 +151,7 @@ def keep_save_order(root: str, saved_ns: Mapping[str, int], later: Collection[st
     set_mtime(probe, created_ns - BACKDATED_NS)
     if os.stat(probe).st_mtime_ns < created_ns:
         return min(saved_ns.values(), default=0)
-    previous_ns = 0
+    previous_ns = created_ns if len(paths) > ORDERED_MAX else 0
     for path in [*paths, *later][-ORDERED_MAX:]:
         with suppress(FileNotFoundError):
             previous_ns = _touch_after(f"{root}/{path}", previous_ns)
@@ -161,15 +161,15 @@ def keep_save_order(root: str, saved_ns: Mapping[str, int], later: Collection[st
 def _touch_after(path: str, after_ns: int) -> int:
     """Advance a checkpoint's times beyond `after_ns` without `utime`, and return the result."""
     for _ in range(TICKS_MAX):
+        if _newest_ns(path) > after_ns:
+            break
+        time.sleep(TICK_SECONDS)
         with suppress(OSError):
             for file, status in files_in(path).items():
                 if stat.S_ISREG(status.st_mode):
                     with open(file, "r+b") as opened:
                         opened.truncate(status.st_size)
             tempfile.NamedTemporaryFile(dir=path).close()  # for the time of a directory
-        if _newest_ns(path) > after_ns:
-            break
-        time.sleep(TICK_SECONDS)
     return _newest_ns(path)
 
 

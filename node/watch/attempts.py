@@ -11,8 +11,9 @@ import os
 import signal
 import stat
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from storage.portable.walk import files_below, ignore_error
 
 FOLDER = "attempts"
 TOUCH_SECONDS = 0.05  # a file from this last moment of a killed attempt counts as another program's
+END_SECONDS = 5.0  # a hung mount must not delay the attempt's end for longer
 RECORDS_MAX = 256  # as many as the registry has inactive directories
 
 
@@ -48,7 +50,8 @@ def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
             started_ns = record.stat().st_mtime_ns  # by the clock that file times come from
             replace_file(record, b"%d" % started_ns, mode=0o644)
             file = stack.enter_context(record.open("rb"))
-            stack.enter_context(_touching(file.fileno()))
+            touch = partial(os.utime, file.fileno())
+            stack.enter_context(repeating(touch, TOUCH_SECONDS, touch))
             fcntl.flock(file, fcntl.LOCK_SH)  # see `is_live`
             for old in sorted(record.parent.iterdir(), key=os.path.getmtime)[:-RECORDS_MAX]:
                 old.unlink()
@@ -56,18 +59,18 @@ def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _touching(fd: int) -> Iterator[None]:
-    """Advance a file's mtime from a thread until the context ends, so that it shows when the attempt last ran."""
+def repeating(action: Callable[[], object], seconds: float, last: Callable[[], object]) -> Iterator[None]:
+    """Repeat an action in a thread until the context ends, and then call `last` there. OSError is ignored."""
     ended = threading.Event()
 
-    def touch() -> None:
+    def repeat() -> None:
         has_ended = False
         while not has_ended:
-            has_ended = ended.wait(TOUCH_SECONDS)
+            has_ended = ended.wait(seconds)
             with suppress(OSError):
-                os.utime(fd)
+                (last if has_ended else action)()
 
-    thread = threading.Thread(target=touch, name="attempt", daemon=True)
+    thread = threading.Thread(target=repeat, name="attempt", daemon=True)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals are for the main thread
     try:
         thread.start()
@@ -77,7 +80,7 @@ def _touching(fd: int) -> Iterator[None]:
         yield
     finally:
         ended.set()
-        thread.join()
+        thread.join(END_SECONDS)
 
 
 def last_attempt(directory: Path, name: str, folder: Path | str) -> Attempt | None:

@@ -127,16 +127,22 @@ class SaveFinder:
         return bool(self.predecessors(top) or (paths and (is_named_like_one or _is_reused(name))))
 
     def _saves_of_files(self, folders: Mapping[str, FolderChanges]) -> Iterable[Save]:
-        saves: dict[tuple[str, tuple[int, ...]], Save] = {}
+        changed = []
         for folder, found in folders.items():
             _, singles = file_sets.split(found, self._listing.folders.get(folder, ()))
             paths = [joined(folder, name) for name in singles.changed if name not in found.databases]
             if len(paths) > FILES_MAX:
                 paths = list(filter(resembles_save, paths))[:FILES_MAX]
-            for path, status in self._rewritten(filter(_may_be_state, paths)).items():
-                key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
-                if key is not None:
-                    saves.setdefault(key, Save(*key)).files[path] = status
+            changed += paths
+        return self.saves_among(changed)
+
+    def saves_among(self, paths: Iterable[str]) -> Iterable[Save]:
+        """Group those of some files that differ from the listing, by their directories and numbers."""
+        saves: dict[tuple[str, tuple[int, ...]], Save] = {}
+        for path, status in self._rewritten(filter(_may_be_state, paths)).items():
+            key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
+            if key is not None:
+                saves.setdefault(key, Save(*key)).files[path] = status
         return saves.values()
 
     def _key_of(self, path: str) -> tuple[str, tuple[int, ...]] | None:

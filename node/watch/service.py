@@ -25,10 +25,11 @@ from node.watch.terms import AttemptTerms
 from node.watch.threads import in_thread
 from protocol.composites import Position, position_of
 from protocol.errors import Code, Reason, code_of
-from protocol.names import called, check_path
+from protocol.names import check_path
+from protocol.runs.local_files import Lineage
 from protocol.shares.records import Job
 from protocol.streams import order, pruning
-from protocol.streams.summary import Summary, short_name, snapshot_id
+from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Record
 from storage.errors import StoreError
 
@@ -359,8 +360,7 @@ class Watches:
         restore into such a directory treats its old files as abandoned by the run, so that they do not prevail over the
         snapshot (`local_files.is_abandoned`).
         """
-        result = order.result_of(self._context.core.streams, name)
-        generation = max(Summary.of(index).generation, result.above if result else 0)
+        generation = order.required_generation(self._context.core.streams, name, index)
         registrations = self._registry.latest_by_path(short_name(name))
         return [path for path, registration in registrations.items() if registration.generation < generation]
 
@@ -371,15 +371,17 @@ class Watches:
         such a directory keeps the files that its last attempt wrote, because those are newer work of the same run
         (`local_files.is_own`). The inode shows whether the path still has the same directory.
         """
-        epochs = self._context.core.streams.epochs(called(index.name))
         position = position_of(index.name)
         inodes = {}
         for path, registration in self._registry.latest_by_path(short_name(name)).items():
-            last_ancestors = pruning.ancestors(epochs, Position.parse(registration.parent))  # by epoch
-            is_ancestor = position.number <= last_ancestors.get(position.epoch, -1)
-            if Summary.of(index).watch == registration.id or is_ancestor:
+            if self.lineage_of(registration).continues(position, Summary.of(index).watch):
                 inodes[path] = registration.identity[1] if registration.identity else 0
         return inodes
+
+    def lineage_of(self, registration: Registration) -> Lineage:
+        epochs = self._context.core.streams.epochs(stream_of(registration.name))
+        ancestors = pruning.ancestors(epochs, Position.parse(registration.parent))
+        return Lineage(registration.id, registration.generation, ancestors)
 
     # --- safety ---
 

@@ -77,8 +77,8 @@ class UnclosedFiles:
         for path, (mark, recorded) in _last_lines(root).items():
             with suppress(OSError):
                 signature = _signature(root, path)
-                compared = 1 if mark is Mark.CONTINUOUS else len(signature)
-                if signature[:compared] != recorded[:compared]:
+                compared = _compared(mark, os.lstat(f"{root}/{path}"))
+                if signature[compared] != recorded[compared]:
                     continue
                 if mark in (Mark.UNCLOSED, Mark.SUSPECT):
                     found.mtimes_ns[path] = signature[-1]
@@ -109,6 +109,17 @@ class UnclosedFiles:
             if is_one_save or path == checkpoint or may_be_save(path):
                 return path
         return ""
+
+
+def _compared(mark: Mark, status: os.stat_result) -> slice:
+    """Select the numbers of a signature that must match. A remount may change the inode of a torn file.
+
+    The inode is needed only if a restore may have brought a file of the same size from the same whole second.
+    """
+    if mark is Mark.CONTINUOUS:
+        return slice(1)
+    is_time_enough = status.st_mtime_ns % 10**9 or status.st_mtime_ns == status.st_ctime_ns
+    return slice(1 if is_time_enough else 0, None)
 
 
 def _last_lines(root: str) -> dict[str, tuple[Mark, list[int]]]:

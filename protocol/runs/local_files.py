@@ -1,14 +1,15 @@
 """Decides between a run's snapshot and the local data that differs from it, before an attempt starts.
 
-No rule compares the modification times of two contents, because a copy or a wrong clock makes any file look new.
+No content wins for its later modification time, because a copy or a wrong clock makes any file look new.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from protocol.composites import Position
 from protocol.steps import is_behind, is_called_latest, series_key, step_of
 
 SOURCE_ENDINGS = (".py", ".sh", ".ipynb")
@@ -31,7 +32,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """The period in which a directory's last attempt ran, by this machine's clock."""
+    """The period in which a directory's last attempt ran, by the clock of its machine or its volume."""
 
     began_ns: int
     ended_ns: int
@@ -48,6 +49,35 @@ class Directory:
     attempt: Attempt | None = None
     continues: bool = False  # it wrote the snapshot, or was restored from it or from a descendant
     is_superseded: bool = False  # it had the run before another directory continued it, or before a rollback
+    is_remembered: bool = False  # only its own label says so, which an earlier copy of it has too
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """The place of a watched directory in its run's history."""
+
+    watch: str  # the id in the snapshots that it writes
+    generation: int
+    ancestors: Mapping[str, int]  # for each epoch that it descends from, the number of the last ancestor
+
+    def continues(self, position: Position, writer: str) -> bool:
+        """Whether it wrote a snapshot, or was restored from that or from a descendant."""
+        return writer == self.watch or position.number <= self.ancestors.get(position.epoch, -1)
+
+    def remembered(self, attempt: Attempt, position: Position, writer: str, generation: int) -> Directory:
+        """Relate a directory with this label to a snapshot, whose `generation` is `order.required_generation`."""
+        is_superseded = self.generation < generation
+        continues = self.continues(position, writer) and not is_superseded
+        return Directory(attempt, continues, is_superseded, is_remembered=True)
+
+
+def best_informed(registered: Directory, remembered: Directory, labelled_ns: int) -> Directory:
+    """Choose between this node's record of a directory and its label. Another node may have used the volume since."""
+    if not remembered.continues:
+        is_known = registered.continues or registered.is_superseded
+        return registered if is_known else remembered
+    has_last_attempt = registered.attempt is not None and registered.attempt.ended_ns >= labelled_ns
+    return registered if registered.continues and has_last_attempt else remembered
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +97,7 @@ class Local:
     path: str
     writes: tuple[Write, ...]
     is_listed: bool  # the snapshot has other content at this path
+    is_older: bool = False  # than that content
 
 
 def went_back(checkpoint: str, earlier: Iterable[str]) -> bool:
@@ -75,7 +106,9 @@ def went_back(checkpoint: str, earlier: Iterable[str]) -> bool:
 
 
 def is_own(local: Local, directory: Directory) -> bool:
-    """Whether this node wrote something in an attempt that began from the snapshot or a descendant."""
+    """Whether something was written here by an attempt that began from the snapshot or a descendant."""
+    if directory.is_remembered and local.is_older:
+        return False
     attempt = directory.attempt
     return directory.continues and attempt is not None and all(map(attempt.covers, local.writes))
 

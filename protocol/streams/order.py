@@ -51,6 +51,12 @@ def highest_generation(view: StreamView, name: str) -> int:
     return max(0, view.trash.generation(stream_of(name)), *generations)
 
 
+def required_generation(view: StreamView, name: str, index: Record) -> int:
+    """Return the generation below which a directory is superseded, by a snapshot's writer or by a rollback."""
+    result = result_of(view, name)
+    return max(Summary.of(index).generation, result.above if result else 0)
+
+
 def next_generation(view: StreamView, name: str, term: Hlc = 0) -> int:
     """Return the generation of a new writer. `term` is the timestamp at which a caught-up attempt took its lease."""
     return max(highest_generation(view, name) + 1, term)

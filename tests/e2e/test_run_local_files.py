@@ -58,3 +58,37 @@ def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copi
         assert machine.run(copied, [sys.executable, "-c", LOAD, weights]) == 0, machine.said()
         assert f"loaded {loaded}" in machine.said()
         assert bool(machine.set_aside("model.safetensors")) is (copied != "never")
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "loaded"),
+    [("nothing", "9000"), ("rollback", "0100"), pytest.param("successor", "0200", marks=pytest.mark.soak)],
+)
+@set_ups(ci="home")
+def test_a_volume_outlives_its_data_directory(set_up: SetUp, tmp_path: Path, meanwhile: str, loaded: str) -> None:
+    name = f"volume-{meanwhile}"
+    weights = write(tmp_path / "volume/outputs/model.safetensors", safetensors(b"0100"))
+    with set_up.rent(tmp_path / "first", f"{name}-1") as machine:
+        machine.outputs = weights.parent
+        machine.start(name, ["sh", "-c", "echo started; exec sleep 600"]).heard("started")
+        with Client(machine.node_of(name)) as client:
+            stored = client.ask("snapshot", name=name, timeout_seconds=60)
+        assert stored["durable"]
+        machine.freeze()
+        saved_ns = write(weights, safetensors(b"9000")).stat().st_ctime_ns
+        psutil.Process(machine.process.pid).resume()
+        (alive,) = tmp_path.glob("volume/.spore-aside/*/alive")
+        machine.until(lambda: alive.stat().st_mtime_ns > saved_ns, "the attempt outlives its save")
+    if meanwhile == "rollback":
+        words = ("restore", name, tmp_path / "back", "--rollback", stored["snapshot"])
+        Machine.until(lambda: not set_up.spore(*words, check=False).returncode, "the lease is free")
+    if meanwhile == "successor":
+        with set_up.rent(tmp_path / "other", f"{name}-2") as machine:
+            save = write(tmp_path / "model.safetensors", safetensors(b"0200"))
+            assert machine.run(name, ["sh", "-c", f"cp {save} {machine.outputs}; exit 9"], "--force") == 9
+    with set_up.rent(tmp_path / "second", f"{name}-3") as machine:
+        machine.outputs = weights.parent
+        assert machine.run(name, [sys.executable, "-c", LOAD, weights], "--force") == 0, machine.said()
+        assert f"loaded {loaded}" in machine.said()
+        assert bool(machine.set_aside("model.safetensors")) is (loaded != "9000")
+        assert list(weights.parent.iterdir()) == [weights]

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     )
     from node.watch.watch import Watch
 
+ANCESTORS_MAX = 4  # epochs; a directory's labels have 4 KiB together
 PENDING_MAX = 100  # paths in one response
 SECONDS_MAX = 365 * 86_400.0  # for a request without a timeout
 POLL_SECONDS = 0.1  # between checks of the buckets; receipts end the wait at once
@@ -72,7 +74,12 @@ class WatchHandler:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        return self._row(watch.registration.name, user)
+        row = self._row(watch.registration.name, user)
+        if watch.registration.attempt_ms:
+            lineage = self.agent.watches.lineage_of(watch.registration)
+            nearest = dict(islice(lineage.ancestors.items(), ANCESTORS_MAX))
+            row["lineage"] = {"watch": lineage.watch, "generation": lineage.generation, "ancestors": nearest}
+        return row
 
     async def unwatch(self, name: str, user: int) -> WatchRow:
         try:

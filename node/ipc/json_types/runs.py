@@ -44,6 +44,8 @@ class Retention(TypedDict):
 class SnapshotRow(SnapshotFields, Retention):
     available: bool
     was_stored: NotRequired[bool]  # its upload was finished, so parts that it lacks now were lost afterwards
+    watch: NotRequired[str]  # the id of the watch that wrote it
+    generation: NotRequired[int]  # the run has moved on from a directory with a lower one
 
 
 class ListedSnapshot(SnapshotRow):
@@ -71,6 +73,12 @@ class RunReach(TrashGaps):
     oldest_retired: RetiredRow | None
 
 
+class LineageFields(TypedDict):
+    watch: str
+    generation: int
+    ancestors: dict[str, int]  # for each recent epoch that it descends from, the number of the last ancestor
+
+
 class WatchRow(SnapshotFields):
     """A watched directory, with its newest snapshot."""
 
@@ -80,6 +88,7 @@ class WatchRow(SnapshotFields):
     pending: int  # the number of paths that the snapshot lacks
     excluded: list[str]
     why: Reason
+    lineage: NotRequired[LineageFields]  # when `spore run` begins the watch
 
 
 class TakenSnapshot(SnapshotFields):

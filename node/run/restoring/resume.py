@@ -11,6 +11,7 @@ from typing import Any
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore, set_aside_torn
+from node.restore.attempt_label import AttemptLabel
 from node.restore.damage import INCOMPLETE
 from node.restore.workflow import Restored
 from node.run.restoring.tidying import move_out
@@ -94,7 +95,7 @@ class Resumption:
                 return True
             restored_id = restored.snapshot if restored else ""
             snapshots = self.snapshots() or snapshots
-            reason_to_wait = _reason_to_wait(snapshots, restored_id, absent)
+            reason_to_wait = _reason_to_wait(snapshots, restored_id, absent, self._has_saves_of(snapshots[0]))
             reason_to_wait = reason_to_wait or self._reason_not_to_start_over(snapshots, restored, wrote_last)
             if not reason_to_wait or self.force:
                 self.say(f"the last writes of {self.name} on {newest['node']} are on no reachable node")
@@ -106,6 +107,12 @@ class Resumption:
             time.sleep(RETRY_SECONDS)
         self.report_set_aside(set_aside_torn(self.folder, leave, self.globs))
         return False
+
+    def _has_saves_of(self, row: dict[str, Any]) -> bool:
+        """Whether the directory's label says that it continues a snapshot, and it has a whole checkpoint."""
+        label = AttemptLabel.read(self.folder, self.directory, self.name)
+        continues = label.relation_to(row, self.folder, self.directory).continues
+        return continues and any(found.whole for found in checkpoints_in(self.folder))
 
     def _require_no_partial_restore(self) -> None:
         """Refuse a directory for which `spore restore` lacked files. A checkpoint in it may only look whole."""
@@ -184,11 +191,12 @@ class Resumption:
         return CommandError(f"{self.name} cannot be restored: {why}, {FORCE}", code=Code.UNAVAILABLE)
 
 
-def _reason_to_wait(snapshots: list[dict[str, Any]], restored_id: str, absent: list[str]) -> str:
+def _reason_to_wait(snapshots: list[dict[str, Any]], restored_id: str, absent: list[str], has_saves: bool) -> str:
     """Return why the run must not continue without the snapshots that are newer than the restored one, or "".
 
     A machine that is destroyed without notice usually takes its last snapshot with it, so that loss alone is accepted.
-    `snapshots` is ordered newest first, and `restored_id` is "" if none was restored.
+    `snapshots` is ordered newest first, and `restored_id` is "" if none was restored. `has_saves` says that the
+    directory still has the saves that were never uploaded.
     """
     skipped = []
     has_restored_checkpoint = False
@@ -203,7 +211,7 @@ def _reason_to_wait(snapshots: list[dict[str, Any]], restored_id: str, absent: l
     if len(absent) > 1 or (absent and not has_restored_checkpoint):
         return f"{_listed(absent)} may hold its newest snapshot; start them"
     lost_saves = {row["save"] for row in skipped if row["checkpoint"]}
-    if len(lost_saves) > 1 and not has_restored_checkpoint:
+    if len(lost_saves) > 1 and not (has_restored_checkpoint or has_saves):
         return "every copy of its checkpoints is on a node that is gone; recover one with `spore adopt`"
     return ""
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import CommandError
+from node.restore.attempt_label import labelling
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
 from node.run.writer.lease import Lease
@@ -65,8 +66,12 @@ class RunWatches:
 
     def begin(self, folder: Path, name: str, keep_last: int, continued: bool, **job_terms: object) -> None:
         """Have the agent store a directory. One that does not continue the newest snapshot needs a forced watch."""
-        self._agent.ask("watch", path=str(folder), name=name, keep_last=keep_last, force=not continued, **job_terms)
+        row = self._agent.ask(
+            "watch", path=str(folder), name=name, keep_last=keep_last, force=not continued, **job_terms
+        )
         self.names[folder] = name
+        if "lineage" in row:  # an agent of 0.4.0 states none
+            self._cleanup.enter_context(labelling(folder, self._agent.directory, name, row["lineage"]))
 
     def end(self) -> None:
         """Stop watching, so that a later cleanup of the directory does not become the run's newest state."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from node.ingest.checkpoints.names import is_log_in_checkpoint, may_be_save, mentions_data, mentions_state
 from node.ipc.errors import CommandError
+from node.restore.attempt_label import LAST_WRITE_NS
 from node.restore.provenance import FINGERPRINTS_MAX, NO_END_NS, Provenance, fingerprint
 from node.run.agent.agent_link import AgentLink
 from node.run.options import Options
@@ -32,7 +33,6 @@ STATELESS_NAMES = (".spore", ".git")  # prefixes
 TRACKER_FOLDERS = frozenset(("wandb", "mlruns"))  # runs share these, each with a subdirectory of its own
 NESTING_MAX = 4  # levels below --dir at which another run's directory is looked for; a dataset has many directories
 LISTING_SECONDS = 5.0  # a hung mount must not delay the attempt's end for longer
-LAST_WRITE_NS = 10**9  # a killed attempt may have written for this long after its last sign of life
 
 Files = dict[str, os.stat_result]
 
