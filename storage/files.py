@@ -219,8 +219,6 @@ class FileLayer:
         self, source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int
     ) -> int:
         """Copy in the kernel and return the count, 0 at EOF. On OSError the caller copies through memory."""
-        if hasattr(os, "copy_file_range"):
-            return os.copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
         return _copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
 
 
@@ -261,7 +259,7 @@ def _libc_error() -> OSError:
 
 
 def _copy_file_range(source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int) -> int:
-    """Call libc directly, for a Python that was built against glibc before 2.27, as conda-forge's is."""
+    """Call libc directly, because conda-forge's Python has no `os.copy_file_range`."""
     if sys.platform != "linux" or not hasattr(_libc(), "copy_file_range"):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
     source, target = (ctypes.byref(ctypes.c_int64(offset)) for offset in (source_offset, target_offset))
