@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo test test-fast test-system test-rollout test-seeds release-check nightly requirements lint lint-deploy \
 	types bundle bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch \
-	bench-race bench-live bench-bootstrap clean
+	bench-race bench-live bench-bootstrap test-bundle clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -83,7 +83,10 @@ test: $(DEV)     ## the tests that need neither root nor system packages
 test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
 	$(PYTEST) -n $(QUICK_WORKERS) --tier quick tests/protocol tests/storage
 
-test-system: $(SYSTEM) $(TRAINERS) ## the other tests of CI (root); installs Debian packages, PyTorch and test servers
+test-bundle: $(SYSTEM) ## build the standalone bundle that the system tests install, if the code has changed
+	$(BIN)/python -m tests.tools.built_bundle
+
+test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other tests of CI (root); installs Debian packages, PyTorch and test servers
 	$(PYTEST) -n $(WORKERS) --tier system
 	$(PYTEST) --tier system --deadlines
 

@@ -5,7 +5,7 @@ be one moment of the program too, because the machine could have vanished then.
 """
 
 import shutil
-import sys
+import subprocess
 from ast import literal_eval
 from contextlib import ExitStack
 
@@ -15,7 +15,9 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore
 from tests.support.agents import running
+from tests.support.pods import Pod, public_directory
 from tests.support.rented import Machine, token_of
+from tests.tools.built_bundle import built_bundle
 from tests.trainers import generated
 from tests.trainers.generated import LAST_WHOLE_STEP, STEPS, Program
 
@@ -25,6 +27,7 @@ SITUATIONS = [
     *((end, disk) for end in EXIT_CODES for disk in ("another disk", "same disk")),
 ]
 SEEDS_IN_CI = len(SITUATIONS)
+QUOTA_BYTES = 2_000_000  # a program writes up to 700 kB
 
 
 @pytest.fixture(scope="module")
@@ -33,11 +36,27 @@ def fleet():
         yield started
 
 
-def has_step(fleet, seed, folder, step):
+@pytest.fixture(scope="module")
+def bundle():
+    with public_directory() as folder:
+        subprocess.run(["tar", "-xzf", built_bundle(), "-C", folder], check=True)
+        yield folder
+
+
+@pytest.fixture
+def new_machine(host, request, tmp_path):
+    if host == "usual":
+        yield lambda: Machine(tmp_path / "disk")
+    else:
+        with public_directory() as top:
+            yield lambda: Pod(top / "disk", QUOTA_BYTES, request.getfixturevalue("bundle"))
+
+
+def has_step(fleet, name, seed, folder, step):
     """Restore the newest snapshot on the keeper, and load it as the program would."""
     shutil.rmtree(folder, ignore_errors=True)
     try:
-        restore(fleet.nodes["keeper"].folder, f"seed{seed}", folder)
+        restore(fleet.nodes["keeper"].folder, name, folder)
     except CommandError:  # there is no snapshot yet
         return False
     program = Program(seed, folder)
@@ -59,17 +78,19 @@ def without_sidecars(names):
 @pytest.mark.parametrize(
     "seed", [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.soak) for seed in range(140)]
 )
-def test_a_generated_program_continues_from_its_last_whole_save(fleet, tmp_path, seed):
+@pytest.mark.parametrize("host", ["usual", pytest.param("pod", marks=[pytest.mark.soak, pytest.mark.root])])
+def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new_machine, tmp_path, seed):
     ending, disk = SITUATIONS[seed % len(SITUATIONS)]
-    name = f"seed{seed}"
+    name = f"{host}{seed}"
     print(disk, Program(seed, "", ending))
     with ExitStack() as machines:
-        machine = machines.enter_context(Machine(tmp_path / "disk").join(token_of(fleet), f"first-{seed}"))
-        command = [sys.executable, "-S", generated.__file__, seed, machine.outputs]
-        machine.start(name, [*command, ending])
+        machine = machines.enter_context(new_machine()).join(token_of(fleet), f"first-{name}")
+        machine.start(name, [*machine.script(generated.__file__), seed, machine.outputs, ending])
         for step in range(1, LAST_WHOLE_STEP + 1):
             machine.heard(f"waiting for go-{step}")
-            fleet.until(lambda step=step: has_step(fleet, seed, tmp_path / "seen", step), f"step {step} is stored")
+            fleet.until(
+                lambda step=step: has_step(fleet, name, seed, tmp_path / "seen", step), f"step {step} is stored"
+            )
             expected = names_in(machine.outputs)
             machine.outputs.with_name(f"go-{step}").touch()
         machine.heard("waiting for end")
@@ -83,10 +104,10 @@ def test_a_generated_program_continues_from_its_last_whole_save(fleet, tmp_path,
             assert machine.wait() == EXIT_CODES[ending], machine.said()
         if disk == "another disk":
             machine.destroy()
-            machine = machines.enter_context(Machine(tmp_path / "disk").join(token_of(fleet), f"second-{seed}"))
+            machine = machines.enter_context(new_machine()).join(token_of(fleet), f"second-{name}")
 
-        assert machine.run(name, command) == 0, machine.said()
+        assert machine.run(name, [*machine.script(generated.__file__), seed, machine.outputs]) == 0, machine.said()
         start, seen = machine.heard(r"continuing from (\d+) with (.*)").groups()
         assert int(start) == LAST_WHOLE_STEP
         assert without_sidecars(literal_eval(seen)) == without_sidecars(expected)
-        assert has_step(fleet, seed, tmp_path / "seen", STEPS)
+        assert has_step(fleet, name, seed, tmp_path / "seen", STEPS)

@@ -48,6 +48,7 @@ class Machine:
             "HF_HUB_DISABLE_TELEMETRY": "1",
             **(env or {}),
         }
+        self.cwd = ROOT
         self.to: tuple[str, ...] = ()  # the option `--to` of each run
         self.process: subprocess.Popen[bytes]
         self._started: list[subprocess.Popen[bytes]] = []
@@ -73,6 +74,10 @@ class Machine:
         self.until((self.data / "agent.sock").exists, "the agent listens")
         return self
 
+    def script(self, path: str) -> list[str]:
+        """Return the command for a script that needs only the standard library."""
+        return [sys.executable, "-S", path]
+
     def start(self, name: str, command: Sequence[object], *options: object, prefix: Sequence[str] = ()) -> Machine:
         """Start `spore run` with an empty log."""
         self._log.write_text("")
@@ -97,7 +102,7 @@ class Machine:
 
     def _spawn(self, command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
         with log.open("ab") as out:
-            options = {"env": self.env, "cwd": ROOT, "start_new_session": True}
+            options = {"env": self.env, "cwd": self.cwd, "start_new_session": True}
             self._started.append(LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options))
         return self._started[-1]
 
@@ -146,13 +151,16 @@ class Machine:
                 process.suspend()
         return processes
 
-    def destroy(self) -> None:
+    def kill(self) -> None:
         """Freeze and then kill all processes of this machine, so that none reacts to another's death."""
         for process in self.freeze():
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         for each in self._started:
             each.wait(SECONDS_MAX)
+
+    def destroy(self) -> None:
+        self.kill()
         while self.disk.exists():
             shutil.rmtree(self.disk, ignore_errors=True)
 
