@@ -24,7 +24,7 @@ from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
 from node.watch.private_directory import volume_of_run
-from node.watch.scan import NO_STAMP
+from node.watch.scan import NO_STAMP, OUTDATED
 from node.watch.settings import Settings
 from protocol.steps import step_of
 from storage.archive.tree import TIME_NS_MAX
@@ -139,8 +139,10 @@ class FileStore:
         if has_changed and not (has_grown or may_be_torn):
             raise FileChangingError("it changed while it was read")
         was_linked = before.st_size > PACKED_BYTES_MAX and not has_grown and after.st_nlink > before.st_nlink
-        if end < before.st_size or may_be_torn or _may_hide_next_write(before, age_ns):
+        if end < before.st_size or may_be_torn:
             stamp = NO_STAMP
+        elif _may_hide_next_write(before, age_ns):
+            stamp = NO_STAMP if file.has_writer else OUTDATED
         elif was_linked:  # the agent's own link has changed the ctime
             stamp = stamp_of(after)
         else:

@@ -23,6 +23,7 @@ from node.watch.saves import Save, SaveFinder
 from node.watch.settings import Settings
 from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
 from protocol.errors import Code, Reason
+from storage.blobstore.mappings import COARSE_TICK_NS
 
 FIRST_SAVE_SECONDS = 1.0  # without a predecessor, only a pause suggests that no further file follows
 
@@ -99,6 +100,8 @@ class SaveGate:
         is_first = not any(map(finder.predecessors, save.paths)) and any(map(resembles_save, save.files))
         if is_temporary or is_first:
             self._pause(save, min(FIRST_SAVE_SECONDS, settings.settle_seconds), settings)
+        if save.has_coarse_times:  # the next save must get another time, or its files would look unchanged
+            self._pause(save, COARSE_TICK_NS / 1e9, settings)
 
     def doubt(self, save: Save, why: str, was_aborted: bool, settings: Settings) -> None:
         """Raise Interrupted if the command was aborted just after a doubtful save, and Deferred while it may be."""

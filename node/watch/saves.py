@@ -19,14 +19,18 @@ from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import islice
 from operator import and_
+from pathlib import Path
 
+from node.ingest.checkpoints.formats import DamagedError, opened
 from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint, mentions_data
 from node.ingest.checkpoints.namesakes import MEDIA
-from node.watch import file_sets
+from node.watch import content, file_sets
 from node.watch.paths import name_of, parent_of, with_parents
 from node.watch.save_names import final_path, is_report, numbers_in, pattern_of, resembles_save
-from node.watch.scan import FolderChanges
+from node.watch.scan import OUTDATED, FolderChanges
 from protocol.steps import step_of
+from storage.blobstore.mappings import TICK_NS, tick_of
+from storage.errors import FileChangingError
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing, joined
 
@@ -70,6 +74,11 @@ class Save:
     def mtime(self) -> float:
         """The Unix time of its last write."""
         return self.files[self.last_written].st_mtime if self.files else self.folders[0].mtime_ns / 1e9
+
+    @property
+    def has_coarse_times(self) -> bool:
+        """Whether its file system counts whole seconds."""
+        return any(tick_of(status.st_ctime_ns) > TICK_NS for status in self.files.values())
 
 
 class SaveFinder:
@@ -168,11 +177,20 @@ class SaveFinder:
         for path in paths:
             with suppress(OSError):
                 status = os.lstat(f"{self._root}/{path}")
-                old = self._listing.get(path)
-                is_same = old is not None and (old.size, old.mtime_ns) == (status.st_size, status.st_mtime_ns)
-                if not is_same and path not in self._continuous:
+                if path not in self._continuous and not self._is_as_listed(path, status):
                     files[path] = status
         return files
+
+    def _is_as_listed(self, path: str, status: os.stat_result) -> bool:
+        """Compare size and time, and also the content if the file may have been rewritten within a whole second."""
+        old = self._listing.get(path)
+        if old is None or (old.size, old.mtime_ns) != (status.st_size, status.st_mtime_ns):
+            return False
+        if old.stamp != OUTDATED or tick_of(status.st_ctime_ns) == TICK_NS:
+            return True
+        with suppress(DamagedError, FileChangingError), opened(Path(self._root, path)) as file:
+            return content.has_content(file.fileno(), old)
+        return False
 
     # --- comparing ---
 
@@ -271,7 +289,10 @@ def _may_be_state(path: str) -> bool:
 
 def _is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
     """Whether a file was written soon after another, compared with the time until the next save."""
-    return INTERVAL_FACTOR * (entry.mtime_ns - other.mtime_ns) < next_save.mtime * 1e9 - other.mtime_ns
+    gap_ns = entry.mtime_ns - other.mtime_ns
+    if tick_of(entry.mtime_ns) > TICK_NS:  # two writes in a row may fall into different seconds
+        gap_ns -= 10**9
+    return INTERVAL_FACTOR * gap_ns < next_save.mtime * 1e9 - other.mtime_ns
 
 
 def _is_reused(name: str) -> bool:
