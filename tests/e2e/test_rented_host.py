@@ -8,7 +8,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.ipc.errors import CommandError
 from node.restore import restore
 from tests.support import host_probe, old_kernel
 from tests.support.agents import running
@@ -38,10 +37,8 @@ def start_training(pod, line):
 
 def stored_step(fleet, folder):
     """Restore the newest snapshot at home, and load it as the trainer would."""
-    try:
-        restore(fleet.nodes["home"].folder, "run7", folder)
-    except CommandError:  # there is no snapshot yet
-        return 0
+    shutil.rmtree(folder, ignore_errors=True)
+    restore(fleet.nodes["home"].folder, "run7", folder)
     return launched.load(folder)
 
 
@@ -76,7 +73,7 @@ def test_a_run_that_is_killed_in_a_save_continues_on_another_pod(fleet, tmp_path
         (pod.volume / f"go-{step}").touch()
         pod.heard(rf"saved {step}\.")
         assert pod.spore("safe", "--deadline", 240) == 0
-        assert stored_step(fleet, tmp_path / f"step-{step}") == step
+        assert stored_step(fleet, tmp_path / "seen") == step
 
     with public_directory() as top:
         with Pod(top / "pod", QUOTA_BYTES) as pod:
@@ -98,4 +95,4 @@ def test_a_run_that_is_killed_in_a_save_continues_on_another_pod(fleet, tmp_path
             assert pod.wait() == 0
             assert pod.spore("safe", "--deadline", 240) == 0
 
-    assert stored_step(fleet, tmp_path / "last") == launched.STEPS
+    assert stored_step(fleet, tmp_path / "seen") == launched.STEPS

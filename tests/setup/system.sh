@@ -5,6 +5,8 @@ set -eu
 missing="" daemons=""
 need() { command -v "$1" >/dev/null 2>&1 || missing="$missing $2"; }
 need curl curl
+need wget wget
+need tinyproxy tinyproxy-bin
 need git git
 need cc "gcc libc6-dev"
 need aria2c aria2

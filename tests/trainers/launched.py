@@ -1,12 +1,13 @@
 """A trainer below a launcher that reaps it, as `accelerate launch` does. Usage: launched.py, beside `outputs`.
 
-A save is a new weights file and a state file that is overwritten in place. Neither format shows whether it is whole.
+It keeps one save, whose format does not show whether it is whole.
 The trainer waits for the file `go-STEP` before each save, and inside it while `kill-STEP` exists. It is killed
 when that file is deleted.
 """
 
 import os
 import random
+import shutil
 import signal
 import sys
 import time
@@ -19,18 +20,16 @@ STATE = "train_state.msgpack"
 
 def save_of(step):
     block = random.Random(step).randbytes(1_000_000)
-    return {f"model-{step}.msgpack": block * (WEIGHTS_BYTES // len(block)), STATE: bytes([step]) + block}
+    return {"model.msgpack": block * (WEIGHTS_BYTES // len(block)), STATE: block}
 
 
 def load(folder):
-    """Return the step of the state file. That step's save must be whole, and the newest."""
-    if not any(folder.iterdir()):
-        return 0
-    step = (folder / STATE).read_bytes()[0]
-    for name, content in save_of(step).items():
-        assert (folder / name).read_bytes() == content, f"{name} is not from step {step}"
-    assert not (folder / f"model-{step + 1}.msgpack").exists(), f"the weights are newer than step {step}"
-    return step
+    """Return the step of the newest save, which must be whole."""
+    for step in range(STEPS, 0, -1):
+        if (save := folder / f"round-{step}").exists():
+            assert {each.name: each.read_bytes() for each in save.iterdir()} == save_of(step), f"{save} is not whole"
+            return step
+    return 0
 
 
 def train(folder):
@@ -39,8 +38,10 @@ def train(folder):
     for step in range(start + 1, STEPS + 1):
         while not Path(f"go-{step}").exists():
             time.sleep(0.05)
+        save = folder / f"round-{step}"
+        save.mkdir()
         for name, content in save_of(step).items():
-            with (folder / name).open("wb", buffering=0) as file:
+            with (save / name).open("wb", buffering=0) as file:
                 file.write(content[:500_000])
                 if name == STATE and Path(f"kill-{step}").exists():
                     print("in a save", flush=True)
@@ -48,7 +49,7 @@ def train(folder):
                         time.sleep(0.05)
                     os.kill(os.getpid(), signal.SIGKILL)
                 assert file.write(content[500_000:]) == len(content) - 500_000, "the volume is full"
-        (folder / f"model-{step - 1}.msgpack").unlink(missing_ok=True)
+        shutil.rmtree(folder / f"round-{step - 1}", ignore_errors=True)
         print(f"saved {step}.", flush=True)
 
 
