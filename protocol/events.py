@@ -409,12 +409,16 @@ class VolumeMeasured:
     - `free_bytes`: the available space; on the root's file system, without `min_free_bytes`.
     - `save_bytes`: the space that the next checkpoints of its watched directories will take, or 0.
     - `files`: those that take space of their own: copies, and hard links that are the last name of their file.
+    - `has_watch`: a watched directory is on it. Copies on another file system take no space from a trainer.
+    - `backing_up`: the content of the snapshots that are being uploaded to a backup.
     """
 
     volume: int
     free_bytes: int
     save_bytes: int
     files: tuple[Place, ...]
+    has_watch: bool = False
+    backing_up: frozenset[Digest] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from protocol.errors import Code, Reason, SporeError, code_of_errno
+from protocol.errors import Code, Reason, SporeError, code_of, code_of_errno
 
 # Follows "a database is in use". The last connection to close checkpoints the log (sqlite.org/wal.html, section 4).
 LEFT_BEHIND = "or a killed program left its log; end its program, or read it once with sqlite3"
@@ -108,6 +108,11 @@ ADVICE = {
     errno.EMFILE: "this process has too many open files; raise its limit of open files",
     errno.ENFILE: "the machine has too many open files; raise its limit",
 }
+
+
+def is_disk_full(error: BaseException) -> bool:
+    """Whether an operation failed for a full disk, a quota, or one of spore's disk limits."""
+    return code_of(error) is Code.DISK_FULL
 
 
 def failure(error: OSError, doing: str) -> StorageFailedError:

@@ -79,7 +79,6 @@ from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.shared_root import seems_shared
 from storage.blobstore.store import open_store
-from storage.files import FileLayer
 from storage.manifest.file import REBUILT
 from storage.manifest.manifest import Manifest
 from storage.wal.entries import EntryUnreadableError, decode_entry
@@ -215,7 +214,7 @@ class Agent(AgentContext):
             self.spawn(asyncio.to_thread(resume_all, self.directory))
 
     async def _open_storage(self) -> None:
-        files = FileLayer()
+        files = self.file_layer
         host = self.fleet.host(self.node)
         routing = self.fleet.routing_for(self.node)
         root = await self.in_thread(root_of, host, self.directory)

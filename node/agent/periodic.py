@@ -43,6 +43,8 @@ async def watch_disk(context: AgentContext) -> None:
     """Report the disk space to the core, collect the trash, and log when the store fails or recovers."""
     before = ""
     while True:
+        if context.file_layer.take_refusal(context.store.device):
+            await context.in_thread(context.space.note_quota_reached)
         state = await context.in_thread(context.space.state)
         is_short = state.excess_bytes and not state.trouble
         report_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())

@@ -12,7 +12,7 @@ import logging
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from enum import IntEnum, auto
@@ -47,12 +47,13 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.gossip.removed_nodes import exposed_until, is_administrative
-from protocol.values import NodeId, Record
+from protocol.values import Digest, NodeId, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
 from storage.blobstore.store import Health, Store
 from storage.errors import StoreError
 from storage.manifest.manifest import Manifest, ManifestFailedError
+from storage.quotas import QuotaLayer
 from storage.wal.log import Wal
 
 DISK_THREADS = 4  # for concurrent publishing, reserving and ingesting; they wait for the disk, not the CPU
@@ -124,6 +125,8 @@ class AgentContext:
         self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
         self.breakers = CircuitBreakers()
+        self.backup_uploads: list[Collection[Digest]] = []  # the content of each snapshot on its way to a backup
+        self.file_layer = QuotaLayer()
         self.damaged = 0  # files quarantined in this run
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()

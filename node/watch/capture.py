@@ -39,7 +39,7 @@ from protocol.errors import Code, Reason, reason_of
 from storage.blobstore.leases import OpenState, writer_of
 from storage.blobstore.mappings import hides_writes
 from storage.blobstore.own_links import ctime_while_linked
-from storage.errors import FileChangingError, NoSpaceError
+from storage.errors import FileChangingError, StoreError, is_disk_full
 from storage.portable.no_follow import FILE_FLAGS
 from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing
@@ -346,8 +346,10 @@ def _deferring() -> Iterator[None]:
         yield
     except FileChangingError:
         raise Deferred(CHANGING, 0.2) from None
-    except NoSpaceError as error:  # smaller files may still fit
-        raise Deferred(reason_of(error), 5.0) from None
+    except StoreError as error:
+        if not is_disk_full(error):
+            raise
+        raise Deferred(reason_of(error), 5.0) from None  # smaller files may still fit
 
 
 def _read_symlink(folder_fd: int, path: str) -> Captured:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import time
 import weakref
@@ -18,6 +17,7 @@ from node.live.tracker import UNASKED_SECONDS, VERIFY_SECONDS
 from node.watch.content import BLOCK_BYTES
 from node.watch.deltas import Hashes, hashes_of
 from storage.blobstore.blobstore import BlobStore
+from storage.errors import is_disk_full
 
 assert REGION_BYTES == BLOCK_BYTES, "the regions of the sink are the blocks that are hashed"
 
@@ -53,7 +53,7 @@ class DatabaseCopy:
                 self._space.require_local(growth_bytes)
                 outcome = self._reader.read(ATTEMPT_SECONDS if urgent else UNASKED_SECONDS, stop)
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if not is_disk_full(error):
                 raise
             raise SnapshotFailedError("the agent's disk is full; free some space") from None
         if outcome is Outcome.DONE:

@@ -188,7 +188,7 @@ class FileStore:
         return self._store_large_file(file, replaces_entry)
 
     def _store_large_file(self, file: SourceFile, replaces_entry: bool) -> Content:
-        """Store a whole file by reflink, copy or hard link. One that may be rewritten in place is always copied.
+        """Store a whole file by reflink, copy or hard link. One that may be rewritten in place is copied.
 
         A hard link does not protect a file from such a rewrite. It is expected of a file that was listed before or is
         a save without a step in its name, unless a new inode shows that its program replaces the file.
@@ -203,13 +203,27 @@ class FileStore:
         self.next_save.note_file(path, status.st_size, is_in_place_format and was_rewritten)
         self._inodes[path] = status.st_ino
 
-        copy_max_bytes = status.st_size if may_be_rewritten else self.settings.copy_max_bytes
+        copy_max_bytes = self._copy_max_bytes(file, may_be_rewritten)
         top = Path(self._access.root)
         volume = WatchedVolume((top.parent, top), self.next_save.keep_free_bytes())
         if self.settings.is_attempt:
             volume = volume_of_run(top, volume.keep_free_bytes)
         number, text = self._parts.file(OutsideFile(fd, top / path, signature_of(status), copy_max_bytes, volume))
         return text, ((number, 0, status.st_size),)
+
+    def _copy_max_bytes(self, file: SourceFile, may_be_rewritten: bool) -> int:
+        """Return the size up to which a file is copied. A backlog may already take the room for one more checkpoint.
+
+        A numbered save is then linked. A file that only a copy protects is linked once its volume has refused a write.
+        """
+        settings = self.settings
+        device = file.status.st_dev
+        if may_be_rewritten:
+            return 0 if settings.has_backlog and device in settings.limited_devices else file.status.st_size
+        is_crowded = settings.has_backlog and device == self._parts.blobstore.store.device
+        return (
+            0 if is_crowded and may_be_save(file.path) and step_of(file.path) is not None else settings.copy_max_bytes
+        )
 
     def relocate(self, folder_fd: int, old: Entry, leaving: Collection[int]) -> Entry | None:
         """Store an entry's content again from its file, so that it no longer needs the parts in `leaving`.

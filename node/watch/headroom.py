@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,7 +44,8 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
             min_free_bytes = context.core.ctx.routing.min_free_bytes
             measure = partial(context.blobstore.held_space.measure, places, saves, min_free_bytes)
             for event in await in_thread(measure):
-                context.post(event)
+                backing_up = frozenset(digest for upload in context.backup_uploads for digest in upload)
+                context.post(replace(event, backing_up=backing_up))
         pause_seconds = POLL_SECONDS if places else IDLE_SECONDS
         await asyncio.sleep(max(pause_seconds, LOOP_FACTOR * listing_seconds))
 

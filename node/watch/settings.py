@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
@@ -22,3 +22,5 @@ class Settings:
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
     is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs
     keep_wal: bool = False  # of the kind `watch`
+    has_backlog: bool = False  # the node still keeps large files for their upload
+    limited_devices: Container[int] = ()  # those on which a write has exceeded a quota

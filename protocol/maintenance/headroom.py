@@ -1,5 +1,8 @@
 """Decides which unreplicated saves a node gives up, so that the trainer's next save finds space on their volume.
 
+A quota may be invisible, so reported free space never entitles spore to more than one save (`beyond_allowance`). It can
+only show that there is room for less (`to_give_up`).
+
 These are pure functions of a few numbers. `held_saves` applies them to the replication backlog.
 """
 
@@ -25,6 +28,12 @@ class HeldSave:
     is_begun: bool = False  # its upload has begun
     is_newest: bool = False  # the trainer has deleted it, and no later save is known
     is_protected: bool = False  # by a hold, or because a regression followed it
+    is_in_turn: bool = False  # the upload in progress needs it; without it, a slow uplink would never finish a save
+
+    @property
+    def is_precious(self) -> bool:
+        """Whether it may be all that is left of a directory that was deleted by mistake."""
+        return (self.is_newest or self.is_protected) and not self.has_remote_copy
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,20 +110,32 @@ def in_order(saves: Sequence[HeldSave]) -> list[HeldSave]:
     return sorted(saves, key=rank)
 
 
+def beyond_allowance(saves: Sequence[HeldSave], save_bytes: int) -> list[HeldSave]:
+    """Return those of one trainer's saves that exceed the room for one checkpoint of `save_bytes`, on any volume.
+
+    The volume may well have more room, so the precious saves and the upload in progress always stay.
+    """
+    excess_bytes = sum(save.size_bytes for save in saves) - needed_bytes(save_bytes)
+    chosen = []
+    for save in in_order(saves):
+        if excess_bytes > 0 and not (save.is_precious or save.is_in_turn):
+            chosen.append(save)
+            excess_bytes -= save.size_bytes
+    return chosen
+
+
 def to_give_up(
     saves: Sequence[HeldSave], free_bytes: int, save_bytes: int, written_bytes: int = 0, is_saving: bool = False
 ) -> list[HeldSave]:
     """Return the fewest saves, in order, after whose deletion the next save of `save_bytes` fits.
 
-    The newest save and a protected one may be all that is left of a directory that was deleted by mistake. They stay
-    until the trainer `is_saving`, or the volume is nearly full.
+    A precious save stays until the trainer `is_saving`, or the volume is nearly full.
     """
     missing_bytes = needed_bytes(save_bytes, written_bytes) - free_bytes
     is_urgent = is_saving or free_bytes < margin_bytes(save_bytes)
     chosen: list[HeldSave] = []
     for save in in_order(saves):
-        is_precious = (save.is_newest or save.is_protected) and not save.has_remote_copy
-        if missing_bytes <= 0 or (is_precious and not is_urgent):
+        if missing_bytes <= 0 or (save.is_precious and not is_urgent):
             break
         chosen.append(save)
         missing_bytes -= save.size_bytes

@@ -20,6 +20,7 @@ from protocol.fleet import WATCH_KIND
 from protocol.maintenance.headroom import (
     HeldSave,
     SaveProgress,
+    beyond_allowance,
     is_running_out,
     needed_bytes,
     outweighs_saves,
@@ -30,9 +31,12 @@ from protocol.replication.deletion import UNLINK_MS, Deletions
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
 from protocol.replication.series import series_in
+from protocol.retention.regressions import regressions_in
 from protocol.retention.watch_retention import content_of
 from protocol.shares.records import is_shared
-from protocol.streams.summary import Summary
+from protocol.streams.lease_record import current_lease
+from protocol.streams.summary import Summary, short_name
+from protocol.streams.upload_order import uploading
 from protocol.streams.view import StreamView
 from protocol.values import ROTATED_MARK, Digest, NodeId, Place, Record
 
@@ -59,6 +63,7 @@ class _Group:
     name: str
     is_newest: bool
     whole_bytes: int = 0  # the size of the next such save; 0 in a watched directory, where the driver estimates it
+    series: str = ""  # common to one trainer's saves; "" in a watched directory, where they have one stream
     files: list[tuple[Record, Place]] = field(default_factory=list)
 
     def is_file_in_root(self) -> bool:
@@ -128,6 +133,8 @@ class HeldSaves:
         written_bytes = save_bytes if is_guess else volume.progress.written_bytes  # a guess reserves only the margin
         is_saving = volume.progress.is_saving(now_ms)
         free_bytes = room_bytes - sum(place.size for place in files)
+        if is_regrouped and self._enforce_allowance(volume.groups, event):
+            return  # the next measurement shows whether that was enough
         if not save_bytes or free_bytes >= needed_bytes(save_bytes, written_bytes):
             return
         if is_guess and not is_running_out(free_bytes, linked_bytes, is_saving):
@@ -138,6 +145,49 @@ class HeldSaves:
         saves = self._described(groups)
         for save in to_give_up(saves, free_bytes, save_bytes, written_bytes, is_saving):
             self._give_up(groups[saves.index(save)], save, save_bytes)
+
+    # --- the allowance of one save ---
+
+    def _enforce_allowance(self, groups: Sequence[_Group], event: VolumeMeasured) -> bool:
+        """Give up the saves that exceed each trainer's allowance, and return whether there were any."""
+        by_trainer: dict[str, list[_Group]] = {}
+        for group in groups:
+            if event.has_watch or group.linked_bytes():
+                by_trainer.setdefault(group.series or group.stream, []).append(group)
+        has_given_up = False
+        for own in by_trainer.values():
+            for group, save in self._surplus(own, event.backing_up):
+                self._give_up(group, save, save.size_bytes)
+                has_given_up = True
+        return has_given_up
+
+    def _surplus(self, groups: Sequence[_Group], backing_up: frozenset[Digest]) -> list[tuple[_Group, HeldSave]]:
+        """Apply the allowance to one trainer's saves. Outside a run, deleted files must resemble its checkpoints."""
+        if len(groups) == 1:
+            return []
+        saves = self._described(groups)
+        save_bytes = max(save.size_bytes for save in saves)
+        if groups[0].series:
+            begun = [save.saved_at for save in saves if save.is_begun and not save.has_remote_copy]
+            saves = [replace(save, is_in_turn=save.saved_at == min(begun, default=None)) for save in saves]
+        else:
+            stream = groups[0].stream
+            history = self.view.snapshots(stream)
+            step_bytes = Summary.of(history[0]).save_size if history else 0
+            if outweighs_saves(save_bytes, step_bytes) and current_lease(self.ctx, short_name(stream)) is None:
+                return []
+            save_bytes = max(save_bytes, step_bytes)
+            in_turn = backing_up | self._content_in_turn(stream, history)
+            for at, group in enumerate(groups):
+                is_needed = any(place.digest in in_turn for _, place in group.files)
+                saves[at] = replace(saves[at], is_in_turn=is_needed and not saves[at].has_remote_copy)
+        return [(groups[saves.index(save)], save) for save in beyond_allowance(saves, save_bytes)]
+
+    def _content_in_turn(self, stream: str, history: Sequence[Record]) -> set[Digest]:
+        """Return the parts of the snapshot that is being uploaded, and of one whose protection may not exist yet."""
+        regressed = [each.before for each in regressions_in(history) if each.after == history[0]]
+        indexes = [uploading(self.view, stream), *regressed]
+        return {part.digest for index in indexes if index for part in self.view.whole(index) or ()}
 
     # --- which files belong to which save ---
 
@@ -185,15 +235,17 @@ class HeldSaves:
 
     def _group_of_artifact(self, record: Record, place: Place) -> _Group | None:
         kind, series, name = self.ctx.kind(record.name), self._rotation.series, called(record.name)
+        numbered = series_in(record)
+        series_name = numbered[0] if numbered else name
         if is_held(place.path) and ROTATED_MARK in record.meta:  # a hook's save, whatever its name and its kind
-            return _Group(record.key, name, name, self._is_last_save(record), record.size)
-        if kind is None or not kind.newest_kept or series_in(record) is None:
+            return _Group(record.key, name, name, self._is_last_save(record), record.size, series_name)
+        if kind is None or not kind.newest_kept or numbered is None:
             return None
         if not is_held(place.path):
             is_rotated = ROTATED_MARK in record.meta and self._rotation.was_deleted_by_trainer(record)
             if not is_rotated or series.is_requested(record):
                 return None
-        return _Group(record.key, name, name, series.is_newest_checkpoint(record), record.size)
+        return _Group(record.key, name, name, series.is_newest_checkpoint(record), record.size, series_name)
 
     def _is_last_save(self, record: Record) -> bool:
         """Whether a hook's save has no successor, under its own name or in its series."""
@@ -210,7 +262,8 @@ class HeldSaves:
         later = (index for index in self.view.shares_beside(stream) if index.origin == self.ctx.node)
         is_newest = not any(index.hlc > last for index in later)
         key = (stream, position_of(record.name).epoch)
-        return _Group(key, stream, stream.rpartition("/")[2], is_newest, sum(each.size for each in own))
+        folder, _, name = stream.rpartition("/")
+        return _Group(key, stream, name, is_newest, sum(each.size for each in own), series=f"{folder}/")
 
     # --- giving up ---
 
@@ -260,7 +313,7 @@ class HeldSaves:
         self.given_up_count += 1
         what = group.name if group.stream.endswith(group.name) else f"{group.name} of {group.stream}"
         why = f"its program has deleted or overwritten it, and the next save needs {save_bytes:,} bytes on that disk"
-        advice = "a faster uplink or a larger disk avoids this"
+        advice = "a faster uplink or less frequent saves avoid this"
         self.ctx.report("warning", "save_given_up", f"gave up {what} before it was replicated: {why}; {advice}")
 
 

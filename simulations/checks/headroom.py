@@ -16,10 +16,14 @@ class TrainerDisk:
     save_bytes: int
     written_bytes: int = 0  # of the save that is being written
     deleted: set[Digest] = field(default_factory=set)  # the files that the trainer has deleted or replaced
+    surplus: set[Digest] = field(default_factory=set)  # those that were deleted when the node kept more than one save
 
     def may_give_up(self, place: Place, free_bytes: int) -> bool:
         """Whether the trainer has deleted this file, and needs its space."""
-        return place.private and place.digest in self.deleted and self.lacks_space(free_bytes)
+        return place.private and place.digest in self.deleted and self.needs_space_of(place.digest, free_bytes)
+
+    def needs_space_of(self, digest: Digest, free_bytes: int) -> bool:
+        return digest in self.surplus or self.lacks_space(free_bytes)
 
     def lacks_space(self, free_bytes: int) -> bool:
         """Whether the rest of the next save would not fit, with a margin."""

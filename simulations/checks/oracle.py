@@ -416,7 +416,7 @@ class Oracle(retention.History):
         trainer = self.trainers.get(node)
         if trainer is None or digest not in trainer.deleted:
             return False
-        return trainer.lacks_space(self._trainers_free_bytes(node)) or not self.stores[node].holds(digest)
+        return trainer.needs_space_of(digest, self._trainers_free_bytes(node)) or not self.stores[node].holds(digest)
 
     def _trainers_free_bytes(self, node: NodeId) -> int:
         return self.stores[node].free_bytes() - self.fleet.routing.min_free_bytes

@@ -11,6 +11,7 @@ they could affect. The trash is evicted before them, and only as far as needed.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -28,6 +29,8 @@ RESUME_SHARE = 8  # local ingestion resumes an eighth of `min_free_bytes` above 
 DEFAULTS = Routing()  # `protocol.fleet` defines the default thresholds
 BLOCK_BYTES = 4096  # files occupy whole blocks, which matters for many small files
 FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
+QUOTA_SECONDS = 15.0  # a sender retries a failed upload after 10 s; later, a write tests whether there is room again
+QUOTA_REACHED = Reason(Code.DISK_FULL, "this node holds its limit of data: its disk quota is used up")  # see NO_SPACE
 ALLOWANCE_BYTES = 1 << 20  # about a hundred small files; other programs may use as much between two checks
 
 
@@ -153,6 +156,7 @@ class DiskSpace:
         self._accepting = True
         self._local = True
         self._emergency = False
+        self._full_until = 0.0  # monotonic
         self._uncounted: dict[Digest, int] = {}  # published replicas that `held_bytes` does not include yet
         self._uncounted_bytes = 0
         self._speculative_bytes: Callable[[], int] = lambda: 0
@@ -183,6 +187,14 @@ class DiskSpace:
 
     def set_limits(self, limits: DiskLimits) -> None:
         self._limits = limits  # one reference, so the event loop need not wait for the lock
+
+    def note_quota_reached(self) -> None:
+        """Free the caches and half of the trash, because the shortage is unknown. Without trash, refuse replicas."""
+        with self._lock:
+            for cache in self._caches:
+                cache.drop_all()
+            if self.trash is None or not self.trash.evict(self.trash.size().total_bytes // 2):
+                self._full_until = time.monotonic() + QUOTA_SECONDS
 
     def state(self) -> DiskState:
         with self._lock:
@@ -385,6 +397,8 @@ class DiskSpace:
             return Reason(Code.STORE_UNAVAILABLE, "the free space of the disk cannot be measured")
         if self._trouble:
             return self._trouble
+        if time.monotonic() < self._full_until:
+            return QUOTA_REACHED
         used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
         cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
         if not self._accepting or used_bytes > cap_bytes:

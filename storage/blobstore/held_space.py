@@ -11,11 +11,13 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.events import VolumeMeasured
 from protocol.names import is_folder_path, is_held
 from protocol.values import Place
-from storage.blobstore.disk_space import disk_usage
+from storage.blobstore.disk_space import DiskUsage, disk_usage
 from storage.blobstore.store import Store
 from storage.blobstore.volume_links import VolumeLinks
 from storage.files import FileLayer
 from storage.portable.walk import ignore_error, walk
+
+UNKNOWN_USAGE = DiskUsage(0, 1 << 60)  # some FUSE mounts report no size, so only the allowance of one save applies
 
 
 @dataclass(slots=True)
@@ -23,6 +25,7 @@ class _Volume:
     free_bytes: int
     files: list[Place] = field(default_factory=list)
     save_bytes: int = 0
+    has_watch: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +48,19 @@ class HeldSpace:
             path = target or self.store.root / place.path
             with suppress(OSError):
                 device = self.files.lstat(path).st_dev if target else root_device
-                if device not in volumes and (usage := disk_usage(self.files, path.parent)) is not None:
+                if device not in volumes:
+                    usage = disk_usage(self.files, path.parent) or UNKNOWN_USAGE
                     volumes[device] = _Volume(usage.available_bytes - min_free_bytes * (device == root_device))
-                if device in volumes and self._takes_space(place, path):
+                if self._takes_space(place, path):
                     volumes[device].files.append(place)
         for folder, save_bytes in saves.items():
             with suppress(OSError):
                 if (volume := volumes.get(self.files.stat(Path(folder)).st_dev)) is not None:
                     volume.save_bytes += save_bytes
-        return [VolumeMeasured(key, v.free_bytes, v.save_bytes, tuple(v.files)) for key, v in volumes.items()]
+                    volume.has_watch = True
+        return [
+            VolumeMeasured(key, v.free_bytes, v.save_bytes, tuple(v.files), v.has_watch) for key, v in volumes.items()
+        ]
 
     def _takes_space(self, place: Place, path: Path) -> bool:
         if not is_folder_path(place.path):

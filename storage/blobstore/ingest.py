@@ -50,7 +50,7 @@ from storage.blobstore.safe_paths import (
 from storage.blobstore.spooling import SpooledStream, Stream
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChangingError, NoSpaceError, storage_errors
+from storage.errors import FileChangingError, StoreError, is_disk_full, storage_errors
 from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -178,6 +178,9 @@ class Spool:
                     self.require_unchanged(fd, relpath, stamp, copied, named)
                     place = place_of(relpath, copied.digest, stamp)
                     return accepted_from(copied, 0, self._keep(temp_file, temp_file_fd, copied), place)
+        except (OSError, StoreError) as error:
+            if not is_disk_full(error):  # a reference needs no space, so a full disk can still be replicated
+                raise
         finally:
             discard_temp_file(self._files, temp_file)
         return None
@@ -207,15 +210,12 @@ class Spool:
         return finish(hasher), content
 
     def _copy(self, fd: int, temp_file_fd: int, size: int, copy_max_bytes: int) -> Hashed | None:
-        """Make a private copy; None if the file is too large or the disk is too full."""
+        """Make a private copy; None if the file is too large. Raises NoSpaceError and OSError."""
         if try_reflink(self._files, fd, temp_file_fd):
             return hash_file(self._files, temp_file_fd)
         if size > copy_max_bytes:
             return None
-        try:
-            self._space.require_local(size)
-        except NoSpaceError:
-            return None  # a reference needs no space, so a full disk can still be replicated
+        self._space.require_local(size)
         return copy_hashed(self._files, fd, temp_file_fd)
 
     def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:

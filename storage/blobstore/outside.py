@@ -111,6 +111,8 @@ class OutsideSpool:
                     accepted = self._point_to(held.path, *kept)
                     self.private.volume_links.keep(held)
                     return accepted
+            if needs_copy:  # the volume has refused it, and a link takes no space
+                return self._hold_on_volume(replace(file, copy_max_bytes=0), parents)
         return None
 
     def _link_on_volume(self, file: OutsideFile, held: HeldFile) -> tuple[Hashed, StatSignature] | None:

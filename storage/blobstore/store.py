@@ -42,6 +42,7 @@ class Store:
     shared: bool
     uuid: StoreId
     mount_point: Path = Path("/")  # of the file system that held the root when the store was opened
+    device: int = 0  # of that file system
 
     @property
     def own(self) -> Path:
@@ -111,7 +112,7 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
         folders = [own, own / "staging", own / "staging" / node, own / "versions", own / "claims"]
         for folder in folders:
             _ensure_real_folder(files, folder)
-        return Store(root, node, shared, _store_id(files, own, node), _mount_point(root))
+        return Store(root, node, shared, _store_id(files, own, node), _mount_point(root), os.stat(own).st_dev)
     except OSError as error:
         raise StoreRejectedError(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error
 

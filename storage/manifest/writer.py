@@ -238,9 +238,8 @@ class Writer:
             return f"the manifest {self._path} cannot grow, the disk is full: free space on its file system"
         if code.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
             return f"the manifest {self._path} is damaged ({problem}): {REBUILD}"
-        return (
-            f"the manifest {self._path} cannot be written ({code}: {problem}): check the disk, then restart the agent"
-        )
+        advice = "check the disk and its quota, then restart the agent"  # SQLite reports EDQUOT as an I/O error
+        return f"the manifest {self._path} cannot be written ({code}: {problem}): {advice}"
 
     async def _write(self, batches: Sequence[Batch]) -> None:
         self._counter.stamp(batches)

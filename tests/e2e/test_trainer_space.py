@@ -53,6 +53,12 @@ def wait_for_snapshot(fleet: LocalFleet, step: int) -> None:
     fleet.until(is_taken, f"step {step} has a snapshot of its own", GENEROUS_SECONDS)
 
 
+def given_up(fleet: LocalFleet) -> int:
+    """Count those of the first three saves that node a has given up."""
+    log = "\n".join(line for line in lines(fleet, "a") if "save_given_up" in line)
+    return sum(f"checkpoint-{step}" in log for step in (1, 2, 3))
+
+
 def train(fleet: LocalFleet, top: Path, steps: range) -> None:
     """Keep one checkpoint. Instead of training for a while, wait until the next save would fit."""
     for step in steps:
@@ -72,9 +78,9 @@ def test_saves_that_wait_for_their_upload_give_way(
         top = volume / "outputs"
         with watching((volume if is_same_disk else system) / "root", top, copy_max) as fleet:
             train(fleet, top, range(1, 5))
-            logged(fleet, "a", "save_given_up", "checkpoint-3")
-            given_up = "\n".join(line for line in lines(fleet, "a") if "save_given_up" in line)
-            assert ("checkpoint-1" in given_up) == (saves < 3), "with room for one more save, the first one stays"
+            count = 3 if saves < 3 else 2  # with room for one more save, one of the deleted ones stays
+            fleet.until(lambda: given_up(fleet) >= count, "the deleted saves give way", GENEROUS_SECONDS)
+            assert given_up(fleet) == count
             assert not [line for line in lines(fleet, "a") if " ERROR " in line]
             started(fleet, "b", "c")
             newest = snapshot(fleet, "a")
@@ -82,6 +88,18 @@ def test_saves_that_wait_for_their_upload_give_way(
             assert contents(tmp_path / "newest") == contents(top)
             fleet.until(lambda: shutil.disk_usage(volume).used < 1.2 * SAVE, "spore keeps nothing", GENEROUS_SECONDS)
             fleet.until(lambda: ".spore-held" not in os.listdir(volume), "the links are gone", GENEROUS_SECONDS)
+
+
+def test_reported_free_space_is_not_used_for_more_than_one_save(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shares, "COPIED_BYTES_MAX", MIB)
+    with tmpfs(tmp_path / "volume", 50 * SAVE) as volume, watching(volume / "root", volume / "out", "64 MiB") as fleet:
+        train(fleet, volume / "out", range(1, 4))
+        fleet.until(lambda: shutil.disk_usage(volume).used < 2.2 * SAVE, "one deleted save is left", GENEROUS_SECONDS)
+        hook = Run("hook", required=True, directory=fleet.nodes["a"].folder)
+        hook.after_save(save_checkpoint(volume / "hook", 9, SAVE))
+        assert shutil.disk_usage(volume).used < 3.2 * SAVE
 
 
 @pytest.mark.parametrize("is_same_disk", [True, False])

@@ -373,7 +373,7 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
         DELETION,
         "gives up the newest save although no trainer is saving",
         "protocol/maintenance/headroom.py",
-        "(is_precious and not is_urgent)",
+        "(save.is_precious and not is_urgent)",
         "False",
         "-x tests/protocol/core/test_headroom.py",
     ),

@@ -54,6 +54,7 @@ class Training:
     holders: int = 2
     are_guests: bool = True
     disk_saves: float = 3.5  # the size of each host's disk, in its shares
+    has_hidden_quota: bool = False  # the hosts' disks report the free space of a large pool
     holder_saves: float = 3.5
     quota_bytes: int = GuestScope().quota_bytes
 
@@ -88,6 +89,8 @@ class Volume:
     def __init__(self, node: SimNode, training: Training) -> None:
         self.node, self.share_bytes = node, training.share_bytes
         self.files: dict[Digest, int] = {}
+        self._deleted: dict[Digest, int] = {}
+        self.hidden_bytes = 10**15 if training.has_hidden_quota else 0
         self.truth = node.env.oracle.trainers[node.name] = TrainerDisk(training.share_bytes)
         node.store.capacity_bytes = int(training.disk_saves * training.share_bytes)
 
@@ -102,6 +105,7 @@ class Volume:
             yield 200
         self.node.store.by_user |= dict.fromkeys(self.files, self.node.env.schedule.now_ms)
         self.truth.deleted.update(self.files)
+        self._deleted |= self.files
         self.files, self.truth.written_bytes = files, 0
 
     def measure(self) -> None:
@@ -110,8 +114,10 @@ class Volume:
         unlinked_bytes = sum(size for digest, size in self.files.items() if not store.holds(digest))
         store.other_bytes = self.truth.written_bytes + unlinked_bytes
         held = tuple(place for place in node.core.held_saves.files() if place.digest not in self.files)
-        free_bytes = store.free_bytes() - node.core.ctx.routing.min_free_bytes
-        node.handle(VolumeMeasured(volume=0, free_bytes=free_bytes, save_bytes=self.share_bytes, files=held))
+        free_bytes = store.free_bytes() - node.core.ctx.routing.min_free_bytes + self.hidden_bytes
+        if sum(size for digest, size in self._deleted.items() if store.holds(digest)) > self.share_bytes:
+            self.truth.surplus.update(self._deleted)
+        node.handle(VolumeMeasured(0, free_bytes, self.share_bytes, held, has_watch=True))
 
 
 class Cluster(ABC):

@@ -76,9 +76,10 @@ def _without_copy(world: int, path: Path, name: str, directory: Location | None)
             return None
         here = ask(directory, "share_host", name=name)
         free_bytes = here.get("free_bytes")  # an older agent does not say
-        if free_bytes is None or free_bytes >= COPY_FACTOR * size:
+        is_ample = free_bytes is None or free_bytes >= COPY_FACTOR * size
+        if is_ample and here.get("device") != path.stat().st_dev:  # the trainer's own volume may have a hidden quota
             return None
-        may_share = path.is_dir() and here["usable"]
+        may_share = path.is_dir() and here["usable"] and not is_ample
         if may_share and not here["in_one_piece"]:
             return _as_one_share(world, path, name, here["node"], directory)
         kind, _, artifact = name.partition("/")

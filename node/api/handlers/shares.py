@@ -50,6 +50,7 @@ class ShareHandler:
             "usable": not core.capabilities.lacking(STREAMS),
             "in_one_piece": in_one_piece,
             "free_bytes": await self._free_bytes() if name else None,
+            "device": self.agent.store.device,
         }
 
     async def _free_bytes(self) -> int | None:

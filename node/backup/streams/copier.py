@@ -97,13 +97,18 @@ class StreamCopier:
         absent = list({record.digest: record for record in records if located[record.digest] is None}.values())
         small = [record for record in absent if record.size <= BUNDLED_BYTES_MAX]
         small = small if bundle and len(small) > 1 else []
-        for group in _groups(small):
-            contents = await _each(partial(with_content, self._context, self._in_thread, use=_read), group)
-            packed = dict(zip((record.digest for record in group), contents, strict=True))
-            key = await self._in_thread(partial(self.archive.add_bundle, packed))
-            located |= dict.fromkeys(packed, key)
-            self._count(key, sum(record.size for record in group))
-        await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+        digests = set(located)
+        self._context.backup_uploads.append(digests)  # the node keeps these files, even if the trainer deletes them
+        try:
+            for group in _groups(small):
+                contents = await _each(partial(with_content, self._context, self._in_thread, use=_read), group)
+                packed = dict(zip((record.digest for record in group), contents, strict=True))
+                key = await self._in_thread(partial(self.archive.add_bundle, packed))
+                located |= dict.fromkeys(packed, key)
+                self._count(key, sum(record.size for record in group))
+            await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+        finally:
+            self._context.backup_uploads.remove(digests)
         return {digest: key for digest, key in located.items() if key and key != part_key(digest)}
 
     async def _store_alone(self, record: Record) -> None:

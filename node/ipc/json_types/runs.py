@@ -135,6 +135,7 @@ class ShareHost(TypedDict):
     usable: bool  # every member can store shares
     in_one_piece: bool  # the policy for `name` needs one artifact
     free_bytes: int | None  # in the root; null without `name`
+    device: int  # of the root's file system
 
 
 class SaveRow(TypedDict):

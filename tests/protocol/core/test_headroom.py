@@ -24,6 +24,7 @@ from tests.support.cores import NOW, Bench, digest, only, place, private, record
 
 SAVE = 8 << 20
 ENOUGH = needed_bytes(SAVE)
+POOL = 1 << 50  # the free space that a volume with a hidden quota reports
 
 
 def names(saves: list[HeldSave]) -> list[str]:
@@ -120,14 +121,17 @@ class Trainer:
         self.alpha.now_ms += 1
         return only(self.alpha.done(put), f.Log)[0].entry.record
 
-    def save(self, *steps: int, is_copy: bool = False, is_checkpoint: bool = True) -> "Trainer":
+    def save(
+        self, *steps: int, is_copy: bool = False, is_checkpoint: bool = True, size: int = 0, keeps: int = 1
+    ) -> "Trainer":
         for step in steps:
             path = private(step).path if is_copy else held_path(digest(step), "alpha", 7)
             file = replace(place(path, step, private=True), size=SAVE)
             source = f.PrivateCopy(file) if is_copy else f.Referenced(file)
             self.logged(self.writer.add(file.digest, file.digest, SAVE, source, disposable=True))
-            meta = Summary(save=step, checkpoint=f"step-{step}" * is_checkpoint, step=step).meta()
-            index = self.writer.index(digest(step + 100), digest(0), 1, f.Inline(b"x"), [file.digest], meta)
+            meta = Summary(save=step, checkpoint=f"step-{step}" * is_checkpoint, step=step, save_size=size).meta()
+            needs = [each.digest for each in [*self.files, file][-keeps:]]
+            index = self.writer.index(digest(step + 100), digest(0), 1, f.Inline(b"x"), needs, meta)
             self.indexes.append(self.logged(index))
             self.writer.committed(self.indexes[-1])
             self.files.append(file)
@@ -253,8 +257,8 @@ def test_the_links_of_a_hook_are_given_up_whatever_their_name_and_kind(name: str
         links.append(replace(place(held_path(digest(step), "alpha", 7), step, private=True), size=SAVE))
         put = alpha.put(name.format(step), step, source=f.Referenced(links[-1]), watched=False)
         alpha.done(replace(put, size=SAVE, place=None, meta=(ROTATED_MARK,)))
-    assert given_up(alpha, links, ENOUGH) == []
-    assert given_up(alpha, links, SAVE // 2, volume=2) == links[1:2]
+    assert given_up(alpha, links[:1], ENOUGH) == []
+    assert given_up(alpha, links, POOL) == links[1:2]
 
 
 def test_a_copy_that_is_also_a_replica_is_never_given_up() -> None:
@@ -284,8 +288,7 @@ def test_in_the_root_only_deleted_checkpoints_of_a_series_are_given_up() -> None
         alpha.done(replace(put, size=SAVE))
         if put.place is not None and number < 4:
             alpha.done(e.Withdrawn(put.place, "it was removed"))
-    out = alpha.done(e.VolumeMeasured(1, 0, 0, tuple(links)))
-    assert [gone for unlink in only(out, f.Unlink) for gone in unlink.places] == [links[2], links[1]]
+    assert given_up(alpha, links, 0) + given_up(alpha, links, 0) == [links[2], links[1]]
     assert [report.event for report in only(alpha.done(e.Withdrawn(links[2], HEADROOM)), f.Report)] == ["lost"]
 
 
@@ -296,3 +299,40 @@ def test_the_copy_of_an_ordinary_put_is_never_given_up() -> None:
     files = tuple(alpha.core.held_saves.files())
     assert len(files) == 2
     assert only(alpha.done(e.VolumeMeasured(1, -SAVE, SAVE, files)), f.Unlink) == []
+
+
+def surplus(trainer: Trainer, deleted: int, has_watch: bool = True, backing_up: tuple[int, ...] = ()) -> list[int]:
+    """Return the positions of the saves that are given up on a seemingly empty volume, if the first are deleted."""
+    files = tuple(trainer.files[:deleted])
+    out = trainer.alpha.done(e.VolumeMeasured(1, POOL, SAVE, files, has_watch, frozenset(map(digest, backing_up))))
+    return sorted(trainer.files.index(gone) for unlink in only(out, f.Unlink) for gone in unlink.places)
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_only_one_deleted_save_stays_however_much_space_is_reported(is_copy: bool) -> None:
+    assert surplus(Trainer().save(1, 2, 3, 4, size=SAVE, is_copy=is_copy), 3) == [1, 2]
+
+
+def test_copies_on_another_disk_and_files_that_are_no_saves_have_no_allowance() -> None:
+    assert surplus(Trainer().save(1, 2, 3, 4, size=SAVE, is_copy=True), 3, has_watch=False) == []
+    assert surplus(Trainer().save(1, 2, 3, 4, is_checkpoint=False), 3) == []
+
+
+def test_a_trainer_that_deletes_before_it_saves_leaves_only_its_newest_save() -> None:
+    assert surplus(Trainer().save(1, 2, 3, size=SAVE), 3) == [0, 1]
+
+
+def test_the_allowance_spares_the_save_before_a_regression_even_before_it_is_protected() -> None:
+    assert surplus(Trainer().save(7, 8, 9, 1, size=SAVE), 3) == [0, 1]
+    trainer = Trainer().save(8, 9, 1, 2, size=SAVE, keeps=2).save(3, size=SAVE)
+    trainer.alpha.done(holding.declared(holding.protection(trainer.indexes[1], Cause.STEP_FELL, NOW)))
+    assert surplus(trainer, 4) == [2, 3]
+
+
+def test_the_snapshot_that_is_being_uploaded_stays_whole() -> None:
+    assert surplus(Trainer().save(1, 2, 3, 4, 5, 6, size=SAVE, keeps=2), 4, backing_up=(2, 3)) == [0, 3]
+    trainer = Trainer().save(1, 2, 3, 4, 5, 6, size=SAVE, keeps=2)
+    for step in (2, 3):
+        for pending in trainer.alpha.core.backlog.of(digest(step)):
+            pending.was_taken = True
+    assert surplus(trainer, 4) == [0, 3]

@@ -1,0 +1,46 @@
+"""A quota that the free space does not show is treated as a full disk."""
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from protocol.messages import NO_SPACE
+from storage.blobstore import disk_space
+from storage.files import FileLayer
+from storage.quotas import QuotaLayer
+from tests.storage.test_outside import CONTENT, OtherFileSystem, Volume
+from tests.storage.test_trash import SIZE, dropped, listed
+from tests.support.blobstores import Bench, some_bytes
+
+
+def exceed_quota(*_: object) -> None:
+    raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+
+@pytest.mark.parametrize("layer", [QuotaLayer, OtherFileSystem])
+def test_a_file_whose_copy_exceeds_the_quota_is_linked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layer: type[FileLayer]
+) -> None:
+    files = layer()
+    volume = Volume(tmp_path, files)
+    monkeypatch.setattr(FileLayer, "pwrite", exceed_quota)
+    monkeypatch.setattr(FileLayer, "reflink", OtherFileSystem.reflink)
+    place = volume.place(len(CONTENT), keep_free_bytes=0)
+    volume.file.unlink()
+    assert volume.read(place) == CONTENT
+    if isinstance(files, QuotaLayer):
+        assert [files.take_refusal(volume.bench.store.device) for _ in range(2)] == [True, False]
+
+
+def test_a_holder_at_its_quota_frees_its_trash_before_it_refuses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_space, "QUOTA_SECONDS", 3600)
+    bench = Bench(tmp_path)
+    dropped(bench, "a", some_bytes(SIZE))
+    bench.space.note_quota_reached()
+    assert (listed(bench), bench.space.reserve(1, b"first", SIZE)) == ([], "")
+    bench.space.note_quota_reached()
+    assert NO_SPACE.search(bench.space.reserve(2, b"second", SIZE))
