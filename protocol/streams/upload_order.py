@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from protocol.composites import INHERITED_MARK, Numbers, Position, needs_of, position_of
 from protocol.names import called
 from protocol.replication.pending import PendingReplication
-from protocol.replication.save_parts import MINOR_RATIO
+from protocol.replication.save_parts import MINOR_RATIO, is_save_part
 from protocol.shares.records import is_shared
 from protocol.streams.summary import progress_of
 from protocol.streams.view import StreamView
@@ -164,15 +164,23 @@ def is_lost(view: StreamView, part: Record) -> bool:
 
 def _begun(view: StreamView, uploads: Sequence[Upload]) -> Upload | None:
     """Return the snapshot after the last sent one that has the most parts begun, and then the fewest left."""
-    sent_at = next((at for at, upload in enumerate(uploads) if not upload.unsent), len(uploads))
+    sent_at = next((at for at, upload in enumerate(uploads) if _was_sent(view, upload)), len(uploads))
     sent = uploads[sent_at].index if sent_at < len(uploads) else None
     best, best_rank = None, (0, 0)
     for upload in uploads[:sent_at]:
-        count = _begun_count(view, upload, sent)
+        count = _begun_count(view, upload, sent) if upload.unsent else 0
         rank = (count, -len(upload.unsent))
         if count and (best is None or rank > best_rank) and _has_files(view, upload):
             best, best_rank = upload, rank
     return best
+
+
+def _was_sent(view: StreamView, upload: Upload) -> bool:
+    """Whether each large part has had a copy. A part that is being given up is no longer unsent, and not yet lost."""
+    if upload.unsent:
+        return False
+    parts = filter(is_save_part, view.whole(upload.index) or ())
+    return all(INHERITED_MARK in part.meta or view.copies_made(part) for part in parts)
 
 
 def _has_files(view: StreamView, upload: Upload) -> bool:

@@ -10,6 +10,7 @@ import pytest
 from node.agent import periodic
 from protocol.names import held_path
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
+from storage.quotas import QuotaLayer
 from tests.support.net import run
 
 K = 1024
@@ -87,6 +88,8 @@ def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
     space = DiskSpace(DiskLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
     context = SimpleNamespace(
         space=space,
+        file_layer=QuotaLayer(),
+        store=SimpleNamespace(device=0),
         blobstore=SimpleNamespace(sole_links=lambda: ("held",), delta_bases=SimpleNamespace(saves=None)),
         in_thread=in_thread,
         post=lambda event: told.extend(event.sole_links),

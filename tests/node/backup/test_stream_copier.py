@@ -28,7 +28,7 @@ def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_ret
         return use(InMemory(b"%d" % position_of(record.name).number))
 
     async def upload():
-        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW)
+        context = SimpleNamespace(core=alpha.core, now_ms=lambda: NOW, backup_uploads=[])
         uploader = copier.StreamCopier(context, STREAM, Memory(), asyncio.to_thread)
         await uploader.survey()
         await uploader.upload()
