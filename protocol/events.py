@@ -410,6 +410,7 @@ class VolumeMeasured:
     - `save_bytes`: the space that the next checkpoints of its watched directories will take, or 0.
     - `files`: those that take space of their own: copies, and hard links that are the last name of their file.
     - `has_watch`: a watched directory is on it. Copies on another file system take no space from a trainer.
+    - `charged_bytes`: the size of the other hard links, if the volume's quota may count each name of a file.
     - `backing_up`: the content of the snapshots that are being uploaded to a backup.
     """
 
@@ -419,6 +420,7 @@ class VolumeMeasured:
     files: tuple[Place, ...]
     has_watch: bool = False
     backing_up: frozenset[Digest] = frozenset()
+    charged_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,12 +110,13 @@ def in_order(saves: Sequence[HeldSave]) -> list[HeldSave]:
     return sorted(saves, key=rank)
 
 
-def beyond_allowance(saves: Sequence[HeldSave], save_bytes: int) -> list[HeldSave]:
+def beyond_allowance(saves: Sequence[HeldSave], save_bytes: int, charged_bytes: int) -> list[HeldSave]:
     """Return those of one trainer's saves that exceed the room for one checkpoint of `save_bytes`, on any volume.
 
-    The volume may well have more room, so the precious saves and the upload in progress always stay.
+    Other files of spore take `charged_bytes` of that room. The volume may well have more, so the precious saves and
+    the upload in progress always stay.
     """
-    excess_bytes = sum(save.size_bytes for save in saves) - needed_bytes(save_bytes)
+    excess_bytes = charged_bytes + sum(save.size_bytes for save in saves) - needed_bytes(save_bytes)
     chosen = []
     for save in in_order(saves):
         if excess_bytes > 0 and not (save.is_precious or save.is_in_turn):

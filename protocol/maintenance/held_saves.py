@@ -156,14 +156,14 @@ class HeldSaves:
                 by_trainer.setdefault(group.series or group.stream, []).append(group)
         has_given_up = False
         for own in by_trainer.values():
-            for group, save in self._surplus(own, event.backing_up):
+            for group, save in self._surplus(own, event):
                 self._give_up(group, save, save.size_bytes)
                 has_given_up = True
         return has_given_up
 
-    def _surplus(self, groups: Sequence[_Group], backing_up: frozenset[Digest]) -> list[tuple[_Group, HeldSave]]:
+    def _surplus(self, groups: Sequence[_Group], event: VolumeMeasured) -> list[tuple[_Group, HeldSave]]:
         """Apply the allowance to one trainer's saves. Outside a run, deleted files must resemble its checkpoints."""
-        if len(groups) == 1:
+        if len(groups) == 1 and not event.charged_bytes:
             return []
         saves = self._described(groups)
         save_bytes = max(save.size_bytes for save in saves)
@@ -177,11 +177,12 @@ class HeldSaves:
             if outweighs_saves(save_bytes, step_bytes) and current_lease(self.ctx, short_name(stream)) is None:
                 return []
             save_bytes = max(save_bytes, step_bytes)
-            in_turn = backing_up | self._content_in_turn(stream, history)
+            in_turn = event.backing_up | self._content_in_turn(stream, history)
             for at, group in enumerate(groups):
                 is_needed = any(place.digest in in_turn for _, place in group.files)
                 saves[at] = replace(saves[at], is_in_turn=is_needed and not saves[at].has_remote_copy)
-        return [(groups[saves.index(save)], save) for save in beyond_allowance(saves, save_bytes)]
+        chosen = beyond_allowance(saves, save_bytes, event.charged_bytes)
+        return [(groups[saves.index(save)], save) for save in chosen]
 
     def _content_in_turn(self, stream: str, history: Sequence[Record]) -> set[Digest]:
         """Return the parts of the snapshot that is being uploaded, and of one whose protection may not exist yet."""

@@ -180,7 +180,7 @@ def _was_sent(view: StreamView, upload: Upload) -> bool:
     if upload.unsent:
         return False
     parts = filter(is_save_part, view.whole(upload.index) or ())
-    return all(INHERITED_MARK in part.meta or view.copies_made(part) for part in parts)
+    return all(INHERITED_MARK in part.meta or part.key in view.backlog.open or view.copies_made(part) for part in parts)
 
 
 def _has_files(view: StreamView, upload: Upload) -> bool:

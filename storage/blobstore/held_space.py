@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,15 +15,18 @@ from protocol.values import Place
 from storage.blobstore.disk_space import DiskUsage, disk_usage
 from storage.blobstore.store import Store
 from storage.blobstore.volume_links import VolumeLinks
-from storage.files import FileLayer
+from storage.files import FileLayer, file_system_of, opened
 from storage.portable.walk import ignore_error, walk
 
+FUSE = 0x65735546  # from linux/magic.h
 UNKNOWN_USAGE = DiskUsage(0, 1 << 60)  # some FUSE mounts report no size, so only the allowance of one save applies
 
 
 @dataclass(slots=True)
 class _Volume:
     free_bytes: int
+    may_charge_links: bool
+    charged_bytes: int = 0
     files: list[Place] = field(default_factory=list)
     save_bytes: int = 0
     has_watch: bool = False
@@ -50,17 +54,26 @@ class HeldSpace:
                 device = self.files.lstat(path).st_dev if target else root_device
                 if device not in volumes:
                     usage = disk_usage(self.files, path.parent) or UNKNOWN_USAGE
-                    volumes[device] = _Volume(usage.available_bytes - min_free_bytes * (device == root_device))
+                    free_bytes = usage.available_bytes - min_free_bytes * (device == root_device)
+                    volumes[device] = _Volume(free_bytes, self._may_charge_links(path.parent))
                 if self._takes_space(place, path):
                     volumes[device].files.append(place)
+                elif volumes[device].may_charge_links:
+                    volumes[device].charged_bytes += place.size
         for folder, save_bytes in saves.items():
             with suppress(OSError):
                 if (volume := volumes.get(self.files.stat(Path(folder)).st_dev)) is not None:
                     volume.save_bytes += save_bytes
                     volume.has_watch = True
         return [
-            VolumeMeasured(key, v.free_bytes, v.save_bytes, tuple(v.files), v.has_watch) for key, v in volumes.items()
+            VolumeMeasured(key, v.free_bytes, v.save_bytes, tuple(v.files), v.has_watch, charged_bytes=v.charged_bytes)
+            for key, v in volumes.items()
         ]
+
+    def _may_charge_links(self, folder: Path) -> bool:
+        """MooseFS counts each hard link against a quota. No call shows that, so every FUSE mount is suspected."""
+        with opened(self.files, folder, os.O_RDONLY | os.O_DIRECTORY) as fd:
+            return file_system_of(fd) == FUSE
 
     def _takes_space(self, place: Place, path: Path) -> bool:
         if not is_folder_path(place.path):

@@ -27,7 +27,7 @@ from storage.blobstore.private import PrivateFiles
 from storage.blobstore.safe_paths import StatSignature, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.volume_links import HeldFile, WatchedVolume
-from storage.errors import storage_errors
+from storage.errors import is_disk_full, storage_errors
 from storage.files import FileLayer
 
 
@@ -95,7 +95,12 @@ class OutsideSpool:
         return self.spool.private_copy(file.fd, str(file.path), file.stamp, copy_max_bytes, named=False)
 
     def _link_to_root(self, file: OutsideFile) -> Accepted | None:
-        link = self.private.link_to_temp(file.path, file.stamp)
+        try:
+            link = self.private.link_to_temp(file.path, file.stamp)
+        except OSError as error:
+            if not is_disk_full(error):
+                raise
+            return self._point_to(file.path, self._hash(file), file.stamp)  # MooseFS charges a link as much as a copy
         return None if link is None else self.spool.refer(file.fd, str(file.path), file.stamp, link)
 
     def _hold_on_volume(self, file: OutsideFile, parents: tuple[Path, ...]) -> Accepted | None:
@@ -111,7 +116,7 @@ class OutsideSpool:
                     accepted = self._point_to(held.path, *kept)
                     self.private.volume_links.keep(held)
                     return accepted
-            if needs_copy:  # the volume has refused it, and a link takes no space
+            if needs_copy:  # the volume has refused it, and a link usually takes no space
                 return self._hold_on_volume(replace(file, copy_max_bytes=0), parents)
         return None
 

@@ -44,3 +44,9 @@ def test_a_holder_at_its_quota_frees_its_trash_before_it_refuses(
     assert (listed(bench), bench.space.reserve(1, b"first", SIZE)) == ([], "")
     bench.space.note_quota_reached()
     assert NO_SPACE.search(bench.space.reserve(2, b"second", SIZE))
+
+
+def test_a_file_whose_link_exceeds_the_quota_is_read_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    volume = Volume(tmp_path, FileLayer())
+    monkeypatch.setattr(FileLayer, "link", exceed_quota)
+    assert volume.read(volume.place()) == CONTENT

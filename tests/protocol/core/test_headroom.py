@@ -336,3 +336,10 @@ def test_the_snapshot_that_is_being_uploaded_stays_whole() -> None:
         for pending in trainer.alpha.core.backlog.of(digest(step)):
             pending.was_taken = True
     assert surplus(trainer, 4) == [0, 3]
+
+
+def test_a_link_that_the_quota_counts_leaves_no_room_for_a_waiting_save() -> None:
+    trainer = Trainer().save(1, 2, size=SAVE)
+    deleted = tuple(trainer.files[:1])
+    out = trainer.alpha.done(e.VolumeMeasured(1, POOL, SAVE, deleted, charged_bytes=SAVE))
+    assert [unlink.places for unlink in only(out, f.Unlink)] == [deleted]
