@@ -50,10 +50,10 @@ from protocol.gossip.removed_nodes import exposed_until, is_administrative
 from protocol.values import Digest, NodeId, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
+from storage.blobstore.quotas import QuotaLayer
 from storage.blobstore.store import Health, Store
 from storage.errors import StoreError
 from storage.manifest.manifest import Manifest, ManifestFailedError
-from storage.quotas import QuotaLayer
 from storage.wal.log import Wal
 
 DISK_THREADS = 4  # for concurrent publishing, reserving and ingesting; they wait for the disk, not the CPU

@@ -8,8 +8,8 @@ import pytest
 
 from protocol.messages import NO_SPACE
 from storage.blobstore import disk_space
+from storage.blobstore.quotas import QuotaLayer
 from storage.files import FileLayer
-from storage.quotas import QuotaLayer
 from tests.storage.test_outside import CONTENT, OtherFileSystem, Volume
 from tests.storage.test_trash import SIZE, dropped, listed
 from tests.support.blobstores import Bench, some_bytes

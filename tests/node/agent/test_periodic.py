@@ -10,7 +10,7 @@ import pytest
 from node.agent import periodic
 from protocol.names import held_path
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
-from storage.quotas import QuotaLayer
+from storage.blobstore.quotas import QuotaLayer
 from tests.support.net import run
 
 K = 1024
