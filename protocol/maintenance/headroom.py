@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 MARGIN_SHARE = 8  # an eighth of a save stays free: saves grow, and the trainer writes between two measurements
+ALLOWANCE_BYTES_MIN = 12 << 20  # no save is given up for less space than the manifest and the WAL may take
 STEP_SHARE = 32  # a smaller loss of space comes from logs, and not from a save
 REST_MS = 120_000  # a trainer may pause this long within a save, while it gathers the optimizer's state
 ROTATION_MS = 30_000  # a trainer deletes an earlier save within this time of writing the next one
@@ -116,7 +117,8 @@ def beyond_allowance(saves: Sequence[HeldSave], save_bytes: int, charged_bytes: 
     Other files of spore take `charged_bytes` of that room. The volume may well have more, so the precious saves and
     the upload in progress always stay.
     """
-    excess_bytes = charged_bytes + sum(save.size_bytes for save in saves) - needed_bytes(save_bytes)
+    allowance_bytes = max(needed_bytes(save_bytes), ALLOWANCE_BYTES_MIN)
+    excess_bytes = charged_bytes + sum(save.size_bytes for save in saves) - allowance_bytes
     chosen = []
     for save in in_order(saves):
         if excess_bytes > 0 and not (save.is_precious or save.is_in_turn):

@@ -363,6 +363,14 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
+        "gives up a protected save on a volume that reports room",
+        "protocol/maintenance/headroom.py",
+        "(save.is_precious or save.is_in_turn)",
+        "save.is_in_turn",
+        "-x tests/protocol/core/test_headroom.py",
+    ),
+    Mutant(
+        DELETION,
         "gives up more saves than the next one needs",
         "protocol/maintenance/headroom.py",
         "        missing_bytes -= save.size_bytes\n",

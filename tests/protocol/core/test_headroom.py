@@ -8,7 +8,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.holds import Cause
-from protocol.maintenance.headroom import REST_MS, HeldSave, SaveProgress, needed_bytes, to_give_up
+from protocol.maintenance.headroom import REST_MS, HeldSave, SaveProgress, beyond_allowance, needed_bytes, to_give_up
 from protocol.names import folder_name, held_path
 from protocol.replication.deletion import DISK_FULL, HEADROOM, HEADROOM_MS
 from protocol.replication.series import LISTING_MS
@@ -343,3 +343,8 @@ def test_a_link_that_the_quota_counts_leaves_no_room_for_a_waiting_save() -> Non
     deleted = tuple(trainer.files[:1])
     out = trainer.alpha.done(e.VolumeMeasured(1, POOL, SAVE, deleted, charged_bytes=SAVE))
     assert [unlink.places for unlink in only(out, f.Unlink)] == [deleted]
+
+
+def test_a_few_tiny_saves_all_stay() -> None:
+    saves = [HeldSave(str(step), step, 3 << 20) for step in range(5)]
+    assert names(beyond_allowance(saves, 3 << 20, 0)) == ["0"]
