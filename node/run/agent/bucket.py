@@ -25,7 +25,7 @@ from node.ipc.errors import CommandError
 from node.ipc.runs import DIRECTORY, INTERRUPTED, RUNNING, STOPPED
 from node.objectstore.locations import FILE, Location, settings_of
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketError, Info, ObjectConflictError
+from node.objectstore.values import RETRY_SECONDS, BucketError, Info, ObjectConflictError
 from node.pki.identity import IdentityError, init_identity
 from node.workflows import HOSTS_FILE
 from node.workflows.background import has_identity, is_locked
@@ -36,6 +36,7 @@ BEAT_SECONDS = 5.0  # a day of beats costs about ten cents on S3
 SILENT_SECONDS = 3 * BEAT_SECONDS  # a writer that misses this many beats is gone
 STALE_SECONDS = 600.0  # a lease that is this old by our clock needs no observation; clocks differ by less
 POLL_SECONDS = 1.0
+RELEASE_SECONDS = RETRY_SECONDS + SILENT_SECONDS  # outlasts the retries of a request; a hard NFS mount retries for ever
 LIVE_SECONDS = 60.0  # `spore runs` shows a run as interrupted if its lease is older by our clock
 LEASES = ".spore/runs/"
 LEASE_BYTES = 1024  # it is padded, because a FUSE client may cut a new version to the size that it has cached
@@ -241,6 +242,13 @@ class BucketLease:
         writer is alive.
         """
         self._ended.set()
+        writer = threading.Thread(target=self._record_end, args=(state, code), name="bucket-release", daemon=True)
+        writer.start()
+        writer.join(RELEASE_SECONDS)
+        if writer.is_alive():
+            self._say(f"the bucket does not answer, and may not record that the run is {state}")
+
+    def _record_end(self, state: str, code: int) -> None:
         try:
             with self._writing:
                 self._write_if_ours(state, exit=code)

@@ -12,6 +12,7 @@ from node.objectstore.locations import VOLUME, directory_in, directory_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, InMemory
+from node.run.agent.bucket import LEASES, BucketLease
 from storage.portable.walk import files_below
 from tests.e2e.test_mounts import mounted, sshd  # noqa: F401 - a fixture
 from tests.support.trees import write
@@ -92,3 +93,16 @@ def test_retries_at_a_quota_leave_no_file_and_are_no_progress(root, monkeypatch)
         with pytest.raises(BucketError, match="quota"):
             bucket.put("part", b"12345", ANYTHING)
     assert (list(files_below(root)), bucket.control.sent_bytes) == ([VOLUME], 5)
+
+
+def test_a_volume_that_hangs_does_not_keep_a_run_from_exiting(root, monkeypatch):
+    monkeypatch.setattr("node.run.agent.bucket.RELEASE_SECONDS", 0.01)
+    said = []
+    lease = BucketLease(directory_location(root), "run7", said.append)
+    lease.acquire()
+    path = root / LEASES / "run7.json"
+    path.unlink()
+    os.mkfifo(path)  # a reader blocks, as on a hard NFS mount without its server
+    lease.release("unsafe", 74)
+    assert "does not answer" in said[0]
+    path.write_text("damaged")  # ends the blocked thread
