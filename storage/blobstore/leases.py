@@ -2,7 +2,7 @@
 
 A read lease is granted only if no process has the file open or mapped for writing. The lease is released immediately.
 If leases are unavailable (another user's file without CAP_LEASE, some file systems, network shares), the caller must
-poll size and mtime instead.
+poll size and mtime instead. On NFS and SMB, `/proc` still shows the writers of this host.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import signal
 import sys
 from enum import Enum
 
-from storage.blobstore.mappings import OVERLAY, is_mapped, protect_pages
+from storage.blobstore.mappings import OVERLAY, is_mapped, is_open_for_writing, protect_pages
 from storage.files import file_system_of
 
 # NFS, SMB, CIFS and SMB2, from linux/magic.h. Without a delegation or oplock from the server, their clients return
@@ -45,7 +45,8 @@ def writer_of(descriptor: int) -> OpenState:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except OSError as error:
         # EAGAIN: a writer exists. EACCES: another user's file. EINVAL, ENOLCK, EOPNOTSUPP: leases are unsupported.
-        proven = error.errno == errno.EAGAIN and file_system_of(descriptor) not in NEEDS_DELEGATION
+        is_share = file_system_of(descriptor) in NEEDS_DELEGATION
+        proven = is_open_for_writing(descriptor) if is_share else error.errno == errno.EAGAIN
         return OpenState.PRESENT if proven else OpenState.UNKNOWN
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     file_system = file_system_of(descriptor)

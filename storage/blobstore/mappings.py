@@ -6,6 +6,8 @@ times of a file that had no writer when it was read therefore reveal every later
 * On overlayfs, a mapping stops counting as a writer when its descriptor is closed. `is_mapped` finds it in `/proc`,
   unless the process is another user's or in another container. `protect_pages` makes its next write change the times.
 * A file system in memory does not update the times at all. `hides_writes` detects it, and callers compare the content.
+
+`is_open_for_writing` searches `/proc` in the same way, for file systems without leases.
 """
 
 from __future__ import annotations
@@ -14,10 +16,12 @@ import errno
 import fcntl
 import os
 import re
+import stat
 import struct
 import tempfile
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,6 +34,8 @@ FS_IOC_FIEMAP = 0xC020660B
 FIEMAP_FLAG_SYNC = 1  # from linux/fiemap.h
 TICK_NS = 20_000_000  # file times lag the clock by up to this much
 COARSE_TICK_NS = 2 * 10**9  # likewise where they are whole seconds: FAT counts in twos
+DESCRIPTORS_CACHE_NS = 500_000_000  # less than a file without a known writer must stay unchanged
+SCAN_PAUSE_FACTOR = 10  # on a host with many descriptors, reading them takes at most a tenth of the time
 
 _WRITABLE = re.compile(rb" rw.s \w+ (\w+):(\w+) (\d+) +(.*)")  # the end of a line of /proc/PID/maps
 
@@ -99,10 +105,20 @@ def is_mapped(fd: int) -> bool:
     return bool(status.st_size) and _mappings.include(keys, status.st_ctime_ns)
 
 
-class _Mappings:
-    """Caches the shared, writable mappings of all processes, because reading them takes milliseconds. Thread-safe."""
+def is_open_for_writing(fd: int) -> bool:
+    """Return whether a process that this user may inspect has a file open for writing. It may miss a very new one."""
+    cache_ns = max(DESCRIPTORS_CACHE_NS, SCAN_PAUSE_FACTOR * _descriptors.scan_ns)
+    with suppress(OSError):  # the file's ctime cannot date the cache, because it comes from the server's clock
+        return _descriptors.include([os.readlink(b"/proc/self/fd/%d" % fd)], time.time_ns() - cache_ns)
+    return False
 
-    def __init__(self) -> None:
+
+class _ProcessFiles:
+    """Caches the result of `files_of` for all processes, because reading it takes milliseconds. Thread-safe."""
+
+    def __init__(self, files_of: Callable[[str], set[_Key]]) -> None:
+        self.scan_ns = 0  # the CPU time of the last scan
+        self._files_of = files_of
         self._lock = threading.Lock()
         self._processes: dict[_Key, str] = {}
         self._read_ns = 0
@@ -111,7 +127,7 @@ class _Mappings:
         """A mapping that is newer than the cache matters only once it is written, which changes the file's ctime."""
         with self._lock:
             known = [self._processes[key] for key in keys if key in self._processes]
-            if known and not _mapped_by(known[0]).isdisjoint(keys):
+            if known and not self._files_of(known[0]).isdisjoint(keys):
                 return True
             is_current = changed_ns + TICK_NS < self._read_ns <= time.time_ns()
             if known or not is_current:
@@ -119,11 +135,13 @@ class _Mappings:
             return any(key in self._processes for key in keys)
 
     def _read(self) -> None:
+        began_ns = time.thread_time_ns()
         self._read_ns = time.time_ns()
         self._processes = {}
         with suppress(OSError):
             for process in filter(str.isdigit, os.listdir("/proc")):
-                self._processes |= dict.fromkeys(_mapped_by(process), process)
+                self._processes |= dict.fromkeys(self._files_of(process), process)
+        self.scan_ns = time.thread_time_ns() - began_ns
 
 
 def _mapped_by(process: str) -> set[_Key]:
@@ -135,4 +153,16 @@ def _mapped_by(process: str) -> set[_Key]:
     return keys
 
 
-_mappings = _Mappings()
+def _written_by(process: str) -> set[_Key]:
+    """Return the paths of a process's writable descriptors. A stat of their files could hang on another mount."""
+    paths: set[_Key] = set()
+    with suppress(OSError), os.scandir(f"/proc/{process}/fd".encode()) as links:
+        for link in links:
+            with suppress(OSError):
+                if link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                    paths.add(os.readlink(link))
+    return paths
+
+
+_mappings = _ProcessFiles(_mapped_by)
+_descriptors = _ProcessFiles(_written_by)

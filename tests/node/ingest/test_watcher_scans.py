@@ -122,6 +122,16 @@ def test_files_on_a_share_without_leases_are_reported_once_they_settle(
     asyncio.run(scenario())
 
 
+def test_a_stalled_writer_of_this_host_is_found_on_a_share_without_leases(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a_share_without_delegations(monkeypatch)
+    path = str(tmp_path / "state.msgpack")
+    with open(path, "wb"):
+        asyncio.run(until(lambda: node.ingest.stability.probe_file(path)[1] is OpenState.PRESENT))
+    assert node.ingest.stability.probe_file(path)[1] is OpenState.UNKNOWN
+
+
 def test_a_growing_log_on_a_share_without_leases_is_copied(
     root: Path, agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
