@@ -24,6 +24,7 @@ from protocol.runs.local_files import Attempt, Directory, Lineage
 LABEL = "attempt"
 ALIVE = "alive"  # an attribute would change the ctime of the run's directory, for which `tar` fails
 ALIVE_SECONDS = 0.5  # each time is a request to a file server
+START_FIELD = 19  # `starttime` in proc_pid_stat(5), counted after the program's name
 LAST_WRITE_NS = 10**9  # a killed attempt may have written for this long after its last sign of life
 
 
@@ -35,7 +36,7 @@ class AttemptLabel:
     watch: str = ""
     generation: int = 0
     ancestors: dict[str, int] = field(default_factory=dict)
-    began_ns: int = 0  # of the run's first attempt here, whose saves may still be the newest
+    began_ns: int = 0  # when the run first used the directory; those saves may still be the newest
     ended_ns: int = 0  # 0 if it was killed
     recorded_ns: int = 0  # its own start, by its machine's clock
 
@@ -67,12 +68,12 @@ class AttemptLabel:
 
         A mount point has lost its private directory. Its attempt had ended when this container or machine started.
         """
-        import psutil
-
         with suppress(OSError):
             return os.stat(private_directory(folder, data) / ALIVE).st_mtime_ns + LAST_WRITE_NS
-        with suppress(OSError, psutil.Error):
-            started_ns = int(psutil.Process(1).create_time() * 1e9)
+        with suppress(OSError):
+            ticks = int(Path("/proc/1/stat").read_bytes().rpartition(b")")[2].split()[START_FIELD])
+            booted_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+            started_ns = booted_ns + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
             if started_ns > self.recorded_ns:
                 return started_ns
         return time.time_ns()
