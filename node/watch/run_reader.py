@@ -193,13 +193,23 @@ class RunReader(ChangeReader):
         patterns = set(map(pattern_of, pending))
         folders = {parent_of(path) for path in pending if resembles_save(path)}
         finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
+        pointer_folders = {parent_of(path) for path in self._update.pending if self._is_changing_pointer(path)}
         applied = []
         for path in removed:
             may_be_needed = pattern_of(path) in patterns or (parent_of(path) in folders and resembles_save(path))
             newest = finder.last_in_series(path)[:1] if may_be_needed else []
-            if not newest or newest[0].path != path or path.endswith(NEVER_FINISHED):
+            if parent_of(path) in pointer_folders and numbers_in(name_of(path)):
+                newest = finder.last_in_series(path)[:2]  # the listed pointer may name the save before the newest
+            if path not in [entry.path for entry in newest] or path.endswith(NEVER_FINISHED):
                 applied.append(path)
         return applied
+
+    def _is_changing_pointer(self, path: str) -> bool:
+        """Whether a pending file is like `latest`, and stays listed with its earlier text for a moment."""
+        if self._update.pending[path] is not CHANGING or not resembles_pointer(path):
+            return False
+        entry = self._listing.get(path)
+        return entry is not None and entry.type != "d" and entry.size <= POINTER_BYTES_MAX
 
     def finish(self) -> None:
         """After a save, read the open logs, databases and continuous files, whether or not they are due."""

@@ -58,3 +58,16 @@ def test_files_that_were_written_in_adjacent_seconds_are_one_save(run):
     run.mark("actor.chk", Mark.LAST)
     run.update(ended=True)
     assert run.files() == {"actor.chk": OLD, "critic.chk": OLD, "actor.chk~incomplete": NEW}
+
+
+def test_a_deleted_save_stays_while_the_pointer_to_its_successor_waits(run, monkeypatch):
+    monkeypatch.setattr(save_gate, "COARSE_TICK_NS", HOUR_NS)
+    write_at(run.top / "latest", b"1", 1000)
+    run.saved_earlier("state-1.chk")
+    write_at(run.top / "state-2.chk", NEW, 2000)
+    write(run.top / "latest", b"2")
+    (run.top / "state-1.chk").unlink()
+    run.update()
+    assert run.files() == {"latest": b"1", "state-1.chk": OLD, "state-2.chk": NEW}
+    run.update(ended=True)
+    assert run.files() == {"latest": b"2", "state-2.chk": NEW}
