@@ -21,7 +21,10 @@ _NETWORK_TYPE = re.compile(
     r"mount-s3|blobfuse|blobfuse2|beegfs|seaweedfs|weed|moosefs|mfs|cvmfs2|vmhgfs-fuse|curlftpfs)"
 )
 # The empty type stands for a system without mountinfo.
-_LOCAL_TYPE = re.compile(r"|ext[234]|xfs|btrfs|f2fs|zfs|bcachefs|overlay|tmpfs|ramfs|rootfs|vfat|exfat|ntfs3")
+_LOCAL_TYPE = re.compile(
+    r"|ext[234]|xfs|btrfs|f2fs|zfs|bcachefs|jfs|reiserfs|nilfs2|ubifs|ecryptfs|tmpfs|ramfs|rootfs|"
+    r"overlay|aufs|fuse\.fuse-overlayfs|vfat|exfat|ntfs3?|hfsplus|fuseblk"
+)
 
 
 def may_be_remote(path: Path) -> bool:

@@ -66,7 +66,7 @@ FEATURES = (
         "Linux before 6.15, gVisor",
         lambda _: keeps_exit_status(),
         "a save without an end mark is in doubt if its writer exits as the file closes",
-        "a whole save may be kept as `NAME~incomplete`, and the run continues from the one before",
+        "a crash may set a whole save aside as `NAME~incomplete`; without a crash, a cut-off one may count",
     ),
     Feature(
         "signal details in /proc",
@@ -86,7 +86,7 @@ FEATURES = (
         "a local file system",
         "NFS, SMB, FUSE, and every unknown type",
         lambda scratch: not may_be_remote(scratch.source),
-        "spore polls for other hosts' writes, and needs another place for its data directory",
+        "spore polls for other hosts' writes; a known network type cannot hold the data directory",
         "more scans, and another host's database is copied only between its commits",
     ),
     Feature(
@@ -114,7 +114,7 @@ FEATURES = (
         "settable modes and times",
         "SMB, exFAT, Windows drives in WSL2",
         _keeps_modes_and_times,
-        "a restore writes only the contents",
+        "a restore writes only the contents; the data directory needs modes",
         "restored files have the mount's modes and new times",
     ),
     Feature(

@@ -28,6 +28,7 @@ from node.watch import content, file_sets
 from node.watch.paths import name_of, parent_of, with_parents
 from node.watch.save_names import final_path, is_report, numbers_in, pattern_of, resembles_save
 from node.watch.scan import OUTDATED, FolderChanges
+from node.watch.unclosed import SIZE_RATIO_MIN
 from protocol.steps import step_of
 from storage.blobstore.mappings import TICK_NS, tick_of
 from storage.errors import FileChangingError
@@ -37,7 +38,6 @@ from storage.snapshots.listing import Listing, joined
 FILES_MAX = 1_000  # a directory with more changed files has data, which must not wait for each other
 PREDECESSORS_MAX = 3  # whose sizes are compared
 COMPARED_BYTES_MIN = 1024  # the size of a smaller file varies with the digits in it
-SIZE_RATIO_MIN = 0.95  # compression varies the size of a save by less
 INTERVAL_FACTOR = 4  # the files of one save are at least this much closer in time than two saves are
 COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is no log
 BEST = (-1,)  # the number of the files that have a best model, which is saved apart from the last one

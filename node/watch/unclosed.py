@@ -27,6 +27,7 @@ RECORD = f"{ASIDE}/{NAME}"  # in the run's directory, for an agent of 0.4.0
 READ_BYTES_MAX = 1 << 20  # the last 10,000 lines or so; earlier ones are about attempts long past
 NOTICE_SECONDS = 0.15  # the time that `spore run` gets to record a file after the kernel has closed it
 PAUSE_SECONDS = 10.0  # between two files of one save, or between an exception and the command's exit
+SIZE_RATIO_MIN = 0.95  # compression varies the size of a save by less
 
 _data_directories: set[Path] = set()  # a process has only one, except in tests
 

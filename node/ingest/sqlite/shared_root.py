@@ -17,7 +17,7 @@ from node.ingest.sqlite.snapshot import SnapshotError
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.values import NodeId, Record
-from storage.mounts import network_file_system
+from storage.mounts import may_be_remote
 
 UNCOPIED_SECONDS_MAX = 600.0  # a host that has not copied a change for this long may be dead
 
@@ -53,7 +53,7 @@ class RootHosts:
     def is_shared(self, source: Path) -> bool:
         """Whether other hosts may see a database."""
         group = self._ingestor.fleet().nfs_members(self._ingestor.node)
-        return bool(self._ingestor.blobstore.store.shared or group or network_file_system(source))
+        return bool(self._ingestor.blobstore.store.shared or group or may_be_remote(source))
 
     def may_open(self, source: Path) -> bool:
         """Whether this host may read a database while it is in use, which requires that no other host writes it.

@@ -141,20 +141,21 @@ class KillMonitor:
         """
         self._record_killed_writes(list(self._processes))
         self._events.close()
-        doubtful_saves = self._lost_writers.doubtful_saves()
         has_crashed = code in EXCEPTION_CODES or code > 128
+        if not has_crashed:
+            self._lost_writers.relax(math.inf, Mark.ORDINARY)
         if not succeeded:
             self._record_last_writes(code, has_crashed)
         elif self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
             delete_record(self._root)
-        if not has_crashed:  # the command has chosen its exit code, so their writers have probably finished
-            record_unclosed(self._root, doubtful_saves, Mark.UNWOUND)
 
     def _record_last_writes(self, code: int, has_crashed: bool) -> None:
         """Record the files that are cut off, and those that an abort may have separated from the rest of their save.
 
         A command was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
         """
+        since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
+        self._lost_writers.relax(since, Mark.UNWOUND)
         recorded = UnclosedFiles.read(self._root).mtimes_ns.keys() | self._continuous
         was_stopped = self._stopped_at < math.inf
         was_killed = code - 128 in ABRUPT
@@ -164,7 +165,6 @@ class KillMonitor:
             if path not in self._files.closed and not _is_ignored(path):
                 self._files.record_arrival(path, is_renamed=False)
         written_last = self._files.written_last()
-        since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
         for path, write in self._files.closed.items():
             if path in recorded:
                 continue
@@ -269,6 +269,8 @@ class KillMonitor:
             crashed = {pid for pid in killed if os.WTERMSIG(self._exit_status(pid)) in ABRUPT}
             if crashed and crashed == write.writers and self.activity.checkpoint_of(path):
                 self._killed_saves.add(path)
+        for pid in self._files.writers() & self._processes.keys():
+            self._exit_status(pid)  # a dying process shows it while its memory is freed, before its files close
         for pid in exited:
             status = self._exit_status(pid)
             self._saw_kill |= os.WIFSIGNALED(status)
@@ -291,9 +293,12 @@ class KillMonitor:
         if is_settled or not (is_save or write.writers) or is_usable_without_close(self._root, path):
             return
         write.has_lost_writer = True
-        record_unclosed(self._root, [path], Mark.UNWOUND)
-        if is_save and write.writers and write.opened_at < self._stopped_at:
-            self._lost_writers.record_save(write)
+        if is_save and write.writers and is_cut_off(Path(self._root, path)):  # the format proves it
+            self._killed_saves.add(path)
+            record_unclosed(self._root, [path], Mark.SUSPECT)
+            return
+        is_exit_unexpected = bool(is_save and write.writers) and write.opened_at < self._stopped_at
+        self._lost_writers.record(write, is_exit_unexpected)
 
     def _record_continuous(self, writes: Sequence[Write]) -> None:
         """Record the files that have become continuous, and those that the command now writes from their start."""
@@ -339,8 +344,7 @@ class KillMonitor:
         yield from self._events.read()
         if self._events.is_watching:
             return
-        writers = {pid for write in self._files.open.values() for pid in write.writers}
-        still_open = {path for pid in writers for path in files_written_by(pid, self._root)}
+        still_open = {path for pid in self._files.writers() for path in files_written_by(pid, self._root)}
         for path in self._files.open.keys() - still_open:
             yield path, Event.MODIFIED
             yield path, Event.CLOSED

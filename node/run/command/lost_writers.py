@@ -3,37 +3,37 @@
 A kill below a launcher then looks like a helper such as `cp`, which closes its file and exits. Such a file is marked as
 UNWOUND, so it is interrupted if it has less than its predecessor. It is SUSPECT, and interrupted at any size, if
 something else suggests a kill. The snapshot keeps the file as `NAME~incomplete` in both cases.
+
+The marks are guesses, so they end unless the command crashes. The program then gets what its own disk has.
 """
 
 from __future__ import annotations
 
 from node.run.command.written_files import Write
-from node.watch.save_names import pattern_of
 from node.watch.unclosed import Mark, UnclosedFiles, record_unclosed
 
 
 class LostWriters:
-    """Records the saves of one directory whose writer was seen, and has exited with an unknown status."""
+    """Marks such files in one directory."""
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._last: dict[str, Write] = {}  # by pattern
+        self._closed_at: dict[str, float] = {}  # by marked path
 
-    def record_save(self, write: Write) -> None:
-        """Mark a save as SUSPECT, unless it has its predecessor's size or that one ended in the same way.
+    def record(self, write: Write, is_exit_unexpected: bool) -> None:
+        """Mark a file, unless its predecessor ended in the same way, as each save through a helper does."""
+        if write.lost_predecessor:
+            earlier = self._closed_at.keys() & {write.lost_predecessor}
+            record_unclosed(self._root, earlier, Mark.UNWOUND)
+            record_unclosed(self._root, [write.path], Mark.ORDINARY)
+            return
+        self._closed_at[write.path] = write.closed_at
+        is_suspect = is_exit_unexpected and not write.has_usual_size
+        record_unclosed(self._root, [write.path], Mark.SUSPECT if is_suspect else Mark.UNWOUND)
 
-        A command that always saves through a helper would otherwise never have a whole save. Only the newest save of a
-        series stays SUSPECT, because the run would continue from it.
-        """
-        pattern = pattern_of(write.path)
-        earlier = self._last.get(pattern, write)
-        self._last[pattern] = write
-        if earlier.closed_at < write.opened_at:
-            record_unclosed(self._root, [earlier.path], Mark.UNWOUND)
-        if not (write.has_usual_size or write.follows_lost_writer):
-            record_unclosed(self._root, [write.path], Mark.SUSPECT)
-
-    def doubtful_saves(self) -> list[str]:
-        """Return the last save of each series, if it has not been written again since it was marked."""
+    def relax(self, closed_before: float, mark: Mark) -> None:
+        """Give a weaker mark to the files that closed before a monotonic time, and are still in doubt."""
         marks = UnclosedFiles.read(self._root).marks
-        return [write.path for write in self._last.values() if write.path in marks]
+        for path, closed_at in self._closed_at.items():
+            if closed_at < closed_before and marks.get(path) in (Mark.SUSPECT, Mark.UNWOUND):
+                record_unclosed(self._root, [path], mark)

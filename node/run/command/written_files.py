@@ -22,6 +22,7 @@ from node.watch.checkpoint_globs import matches
 from node.watch.pacing import OPEN_SECONDS
 from node.watch.paths import parent_of, with_parents
 from node.watch.save_names import final_path, is_report, pattern_of, resembles_save
+from node.watch.unclosed import SIZE_RATIO_MIN
 from protocol.steps import step_of
 
 FILES_MAX = 1_000  # open or recently closed files that are remembered
@@ -52,7 +53,7 @@ class Write:
     was_killed: bool = False  # its writer died with the file open
     has_lost_writer: bool = False  # a possible writer exited as it closed, and the kernel does not say how
     has_usual_size: bool = False  # that of the last closed file with its pattern
-    follows_lost_writer: bool = False  # that file had a lost writer, and was closed before this one was opened
+    lost_predecessor: str = ""  # that file, if it had a lost writer, closed before this one opened, and is not larger
     outlasted: dict[str, list[Write]] = field(default_factory=dict)  # writes that began and ended within this one
     size: int = 0  # at the close
     sample: bytes = b""
@@ -79,6 +80,10 @@ class WrittenFiles:
             elif (earlier := self._by_pattern.get(pattern_of(path))) is not None:
                 write.is_repeated = not self.is_continuous(earlier)
         return self.open[path]
+
+    def writers(self) -> set[int]:
+        """Return the processes that were seen with the open files."""
+        return {pid for write in self.open.values() for pid in write.writers}
 
     def record_write(self, path: str, is_creation: bool, suspects: dict[str, Write]) -> None:
         """Note a write, and remove from `suspects` the closes that it proves deliberate.
@@ -113,7 +118,9 @@ class WrittenFiles:
         pattern = pattern_of(path)
         if (before := self._by_pattern.get(pattern)) is not None:
             write.has_usual_size = before.size == write.size
-            write.follows_lost_writer = before.has_lost_writer and before.closed_at < write.opened_at
+            is_successor = before.closed_at < write.opened_at and write.size > before.size * SIZE_RATIO_MIN
+            if before.has_lost_writer and is_successor:
+                write.lost_predecessor = before.path
         self._by_pattern[pattern] = write
         for other in self.open.values():
             is_outlasted = other.opened_at < write.opened_at and not write.is_appended

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from node.host.process_status import keeps_exit_status
 from node.run.command.written_files import WrittenFiles
 from node.watch.unclosed import Mark, UnclosedFiles
 from tests.support.paths import ROOT
@@ -36,6 +39,14 @@ def die():
 
 def python(script: str) -> list[str]:
     return [sys.executable, "-S", "-c", PRELUDE + script]
+
+
+def half_save() -> bytes:
+    """Return a cut-off save. It needs a known format where the kernel may lose its writer's status."""
+    with suppress(OSError):
+        if keeps_exit_status():
+            return b"half"
+    return pickle.dumps([1] * 99)[:50]
 
 
 CASES = {
@@ -69,7 +80,7 @@ CASES = {
         set(),
     ),
     "a save killed in a pipeline that succeeds": (
-        ["sh", "-c", '"$@" | cat', "sh", *python("f = begin('model.ckpt'); time.sleep(1); die()")],
+        ["sh", "-c", '"$@" | cat', "sh", *python(f"f = begin('model.ckpt', {half_save()!r}); time.sleep(1); die()")],
         {"model.ckpt"},
     ),
     "a save that a killed worker had only inherited": (

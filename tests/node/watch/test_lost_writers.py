@@ -2,6 +2,7 @@
 
 import errno
 import os
+import pickle
 import subprocess
 
 import pytest
@@ -56,7 +57,7 @@ def launcher(request, tmp_path, monkeypatch):
         yield Launcher(tmp_path, shell)
 
 
-@pytest.mark.parametrize(("code", "mark"), [(1, Mark.SUSPECT), (0, Mark.UNWOUND), (99, Mark.UNWOUND)])
+@pytest.mark.parametrize(("code", "mark"), [(1, Mark.SUSPECT), (0, None), (99, Mark.ORDINARY)])
 def test_a_killed_save_is_in_doubt_each_time(launcher, code, mark):
     for _ in range(2):
         launcher.save_and_stay(900)
@@ -64,15 +65,46 @@ def test_a_killed_save_is_in_doubt_each_time(launcher, code, mark):
         launcher.save(899, "kill -9 $$")
         assert launcher.marks() == {SAVE: Mark.SUSPECT}
     launcher.monitor.finish(code == 0, code)
-    assert launcher.marks() == {SAVE: mark}
+    assert launcher.marks().get(SAVE) is mark
 
 
 def test_the_saves_of_a_helper_count_until_the_command_crashes(launcher):
     for step in (1, 2):
         launcher.save(900 + step, "exit", f"state_{step}.chk")
-    assert launcher.marks() == {"state_1.chk": Mark.UNWOUND, "state_2.chk": Mark.UNWOUND}
+    assert launcher.marks() == {"state_1.chk": Mark.UNWOUND, "state_2.chk": Mark.ORDINARY}
     launcher.monitor.finish(False, 1)
     assert launcher.marks()["state_2.chk"] is Mark.SUSPECT
+
+
+def test_a_helper_makes_progress_after_its_saves_have_shrunk(launcher):
+    for size in (9000, 2000, 1990):
+        launcher.save(size, "exit")
+    assert launcher.marks() == {SAVE: Mark.ORDINARY}
+
+
+def test_a_much_later_crash_does_not_hide_the_first_save_of_a_helper(launcher, monkeypatch):
+    monkeypatch.setattr(kills, "PAUSE_SECONDS", 0)
+    launcher.save(900, "exit")
+    launcher.monitor.finish(False, 143)
+    assert launcher.marks() == {SAVE: Mark.UNWOUND}
+
+
+def test_a_kill_that_was_seen_before_the_close_is_certain(launcher, monkeypatch):
+    launcher.ask(f"sh -c 'exec 3>{SAVE}; printf x >&3; echo; read go'; echo")
+    with monkeypatch.context() as dying:
+        dying.setattr(kills, "exit_status", lambda pid, pidfd: 9)
+        launcher.monitor.wait(0)
+    launcher.ask("go")
+    launcher.monitor.finish(True, 0)
+    assert SAVE in UnclosedFiles.read(str(launcher.folder)).mtimes_ns
+
+
+def test_a_format_that_is_cut_off_proves_the_kill(launcher):
+    (launcher.folder / "half").write_bytes(pickle.dumps([1] * 99)[:50])
+    launcher.ask("sh -c 'exec 3>model.pkl; cat half >&3; echo; read go'; echo")
+    launcher.ask("go")
+    launcher.monitor.finish(True, 0)
+    assert "model.pkl" in UnclosedFiles.read(str(launcher.folder)).mtimes_ns
 
 
 def test_a_save_of_the_usual_size_counts(launcher):

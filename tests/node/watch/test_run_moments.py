@@ -75,6 +75,9 @@ def test_a_suspect_save_is_kept_beside_its_predecessor(run):
     run.mark("state.chk", Mark.SUSPECT)
     run.update(ended=True)
     assert run.files() == {"state.chk": OLD, "state.chk~incomplete": NEW * 2}
+    run.mark("state.chk", Mark.ORDINARY)
+    run.update(ended=True)
+    assert run.files() == {"state.chk": NEW * 2}
 
 
 def test_a_counter_goes_back_with_its_interrupted_save(run):

@@ -9,12 +9,19 @@ that are missing. Where Python lacks a system call, as the standalone bundle's d
 LOST_STATUSES = """\
 ## Lost exit statuses
 
-Before Linux 6.15, a killed writer below a launcher can look like a helper such as `cp`, which closes its file and
-exits. If the format has no end mark, the save counts as interrupted in these cases:
+Before Linux 6.15, spore sees a kill below a launcher only until the launcher reaps the writer. After that, the writer
+looks like a helper such as `cp`, which closes its file and exits. If the format has no end mark, these rules apply:
 
-- It is shorter than the save before, by more than the usual variation.
-- Its size is new, and the command crashes just afterwards.
-- Its size is new, and the save before did not end in this way. This doubt ends if the command chooses its exit code.
+| the command | the save is interrupted, and kept as `NAME~incomplete` |
+|---|---|
+| still runs | if its size is new |
+| crashes within ten seconds (exit code 1, 101 or above 128) | if its size is new |
+| crashes later | if it is clearly shorter than the save before |
+| exits with another code, as a pipeline into `tee` does | never |
+
+The second such save in a row counts, unless it has shrunk or is the last write before a crash. A cut-off save that
+counts is restored as the command left it, and `spore restore --list` shows the snapshots before it. `set -o pipefail`
+makes a pipeline report the kill.
 
 A save that is renamed into place is never in doubt."""
 
