@@ -109,6 +109,7 @@ class KillMonitor:
         has_news |= not (self._events.is_watching and self._has_pidfds)  # only a survey finds writes or exits then
         if time.monotonic() >= self._next_survey_at + (0 if has_news else SURVEY_SECONDS_MAX):
             self._survey_processes()
+        self._lost_writers.expire(min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS)
         for other in others:
             other.wait(0.0)
 
@@ -143,7 +144,7 @@ class KillMonitor:
         self._events.close()
         has_crashed = code in EXCEPTION_CODES or code > 128
         if not has_crashed:
-            self._lost_writers.relax(math.inf, Mark.ORDINARY)
+            self._lost_writers.revoke()
         if not succeeded:
             self._record_last_writes(code, has_crashed)
         elif self._killed_saves.isdisjoint(UnclosedFiles.read(self._root).mtimes_ns):
@@ -155,7 +156,6 @@ class KillMonitor:
         A command was not aborted if it chose its own exit code, or if it saved and exited after a request to stop.
         """
         since = min(self._stopped_at, time.monotonic()) - PAUSE_SECONDS
-        self._lost_writers.relax(since, Mark.UNWOUND)
         recorded = UnclosedFiles.read(self._root).mtimes_ns.keys() | self._continuous
         was_stopped = self._stopped_at < math.inf
         was_killed = code - 128 in ABRUPT

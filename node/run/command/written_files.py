@@ -53,7 +53,7 @@ class Write:
     was_killed: bool = False  # its writer died with the file open
     has_lost_writer: bool = False  # a possible writer exited as it closed, and the kernel does not say how
     has_usual_size: bool = False  # that of the last closed file with its pattern
-    lost_predecessor: str = ""  # that file, if it had a lost writer, closed before this one opened, and is not larger
+    follows_lost_writer: bool = False  # that file had a lost writer, closed before this one opened, and is not larger
     outlasted: dict[str, list[Write]] = field(default_factory=dict)  # writes that began and ended within this one
     size: int = 0  # at the close
     sample: bytes = b""
@@ -119,8 +119,7 @@ class WrittenFiles:
         if (before := self._by_pattern.get(pattern)) is not None:
             write.has_usual_size = before.size == write.size
             is_successor = before.closed_at < write.opened_at and write.size > before.size * SIZE_RATIO_MIN
-            if before.has_lost_writer and is_successor:
-                write.lost_predecessor = before.path
+            write.follows_lost_writer = before.has_lost_writer and is_successor
         self._by_pattern[pattern] = write
         for other in self.open.values():
             is_outlasted = other.opened_at < write.opened_at and not write.is_appended

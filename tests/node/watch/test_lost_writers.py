@@ -48,6 +48,7 @@ def no_inotify():
 @pytest.fixture(params=["Linux 5.4", "no pidfds", "no inotify"])
 def launcher(request, tmp_path, monkeypatch):
     monkeypatch.setattr(process_status, "PIDFD_GET_INFO", 0)
+    monkeypatch.setattr(kills, "PAUSE_SECONDS", 3600)
     if request.param == "no pidfds":
         monkeypatch.setattr(kills, "open_pidfd", lambda pid: -1)
     if request.param == "no inotify":
@@ -71,7 +72,7 @@ def test_a_killed_save_is_in_doubt_each_time(launcher, code, mark):
 def test_the_saves_of_a_helper_count_until_the_command_crashes(launcher):
     for step in (1, 2):
         launcher.save(900 + step, "exit", f"state_{step}.chk")
-    assert launcher.marks() == {"state_1.chk": Mark.UNWOUND, "state_2.chk": Mark.ORDINARY}
+    assert launcher.marks() == {"state_1.chk": Mark.SUSPECT, "state_2.chk": Mark.ORDINARY}
     launcher.monitor.finish(False, 1)
     assert launcher.marks()["state_2.chk"] is Mark.SUSPECT
 
@@ -82,10 +83,10 @@ def test_a_helper_makes_progress_after_its_saves_have_shrunk(launcher):
     assert launcher.marks() == {SAVE: Mark.ORDINARY}
 
 
-def test_a_much_later_crash_does_not_hide_the_first_save_of_a_helper(launcher, monkeypatch):
+def test_the_first_save_of_a_helper_counts_once_the_command_has_outlived_it(launcher, monkeypatch):
     monkeypatch.setattr(kills, "PAUSE_SECONDS", 0)
     launcher.save(900, "exit")
-    launcher.monitor.finish(False, 143)
+    launcher.monitor.wait(0)
     assert launcher.marks() == {SAVE: Mark.UNWOUND}
 
 

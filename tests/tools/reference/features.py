@@ -12,16 +12,15 @@ LOST_STATUSES = """\
 Before Linux 6.15, spore sees a kill below a launcher only until the launcher reaps the writer. After that, the writer
 looks like a helper such as `cp`, which closes its file and exits. If the format has no end mark, these rules apply:
 
-| the command | the save is interrupted, and kept as `NAME~incomplete` |
+| the command | the save is interrupted |
 |---|---|
-| still runs | if its size is new |
 | crashes within ten seconds (exit code 1, 101 or above 128) | if its size is new |
-| crashes later | if it is clearly shorter than the save before |
+| still runs after ten seconds, or crashes later | if it is clearly shorter than the save before |
 | exits with another code, as a pipeline into `tee` does | never |
 
 The second such save in a row counts, unless it has shrunk or is the last write before a crash. A cut-off save that
 counts is restored as the command left it, and `spore restore --list` shows the snapshots before it. `set -o pipefail`
-makes a pipeline report the kill.
+makes a pipeline report the kill. The last snapshot keeps an interrupted save as `NAME~incomplete`.
 
 A save that is renamed into place is never in doubt."""
 
