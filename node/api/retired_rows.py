@@ -15,14 +15,14 @@ from protocol.streams.view import StreamView
 from protocol.values import Record
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.runs import RetiredRow, SnapshotRow
+    from node.ipc.json_types.runs import RetiredRow
 
 
 def retired_rows(view: StreamView, found: list[Recoverable], copies: Callable[[Record], int]) -> list[RetiredRow]:
     rows = []
     for each in found:
         count = min(map(copies, each.records)) * each.is_whole
-        described: SnapshotRow = {
+        described = {
             **StreamRows(view, lambda index: False).snapshot(each.index),
             "rule": "retired",
             "kept": "in the trash",

@@ -73,9 +73,15 @@ class StreamRows:
             retention = kept_facts(reasons[index.key])
             described = self.snapshot(index)
             was_stored = described["durable"] or view.was_stored(index)
-            rows.append({**described, "available": view.is_available(index), "was_stored": was_stored, **retention})
-            rows[-1]["watch"] = Summary.of(index).watch
-            rows[-1]["generation"] = required_generation(view, name, index)
+            row: SnapshotRow = {
+                **described,
+                "available": view.is_available(index),
+                "was_stored": was_stored,
+                **retention,
+                "watch": Summary.of(index).watch,
+                "generation": required_generation(view, name, index),
+            }
+            rows.append(row)
             await asyncio.sleep(0)
         return rows
 

@@ -101,7 +101,7 @@ class WatchHandler:
     def _row(self, name: str, user: int) -> WatchRow:
         known, watch = snapshots_of(self.agent.core.streams, name), self.agent.watches.active.get(name)
         newest = (watch.writer.head if watch else None) or next(iter(known), None)
-        row: WatchRow = {
+        row: WatchRow = {  # type: ignore[typeddict-item]  # mypy asks for the optional "lineage"
             "name": name,
             **self._rows.snapshot(newest),
             "snapshots": len(known),

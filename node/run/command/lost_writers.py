@@ -4,7 +4,7 @@ A kill below a launcher then looks like a helper such as `cp`, which closes its 
 UNWOUND, so it is interrupted if it has less than its predecessor. It is SUSPECT, and interrupted at any size, if
 something else suggests a kill. The last snapshot keeps the file as `NAME~incomplete` in both cases.
 
-The marks are guesses, so they end unless the command crashes. The program then gets what its own disk has.
+The marks may be wrong, so they end unless the command crashes. The program then gets what its own disk has.
 """
 
 from __future__ import annotations
