@@ -8,6 +8,7 @@ SYSTEM   := $(VENV)/.system
 TRAINERS := $(VENV)/trainers/.installed
 PROGRAMS := $(VENV)/programs/.installed
 CONDA_ENV := $(VENV)/conda
+RIVALS := $(VENV)/rivals
 CONDA  ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 # The warning that is switched off comes from setuptools, for every editable install.
 INSTALL := PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-version-check --no-compile \
@@ -24,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo test test-fast test-system test-rollout test-seeds release-check nightly requirements lint lint-deploy \
 	types bundle bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch \
-	bench-race bench-live bench-bootstrap test-bundle clean
+	bench-race bench-run bench-live bench-bootstrap test-bundle clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -146,6 +147,13 @@ bench-peers: $(SYSTEM) ## measure the bulk path, databases and resuming (root); 
 
 bench-race: $(SYSTEM) ## compare with rsync over SSH end to end; RACE="file --receivers 1 --mbit 200 --scale 0.25" selects less
 	$(BIN)/python -m tests.benchmarks.bench_race $(RACE)
+
+$(RIVALS)/bin/restic: | $(RUNTIME)
+	@test -n "$(CONDA)" || { echo "this needs micromamba, mamba or conda; install one, or set CONDA=/path/to/it"; exit 2; }
+	$(CONDA) create --quiet --yes --prefix $(abspath $(RIVALS)) --override-channels --channel conda-forge rclone=1.73 restic=0.18
+
+bench-run: $(SYSTEM) $(RIVALS)/bin/restic ## compare `spore run` with rclone and restic (root); RUN="--mbit 200" selects the links
+	PATH="$(abspath $(RIVALS))/bin:$$PATH" $(BIN)/python -m tests.benchmarks.bench_run_rivals $(RUN)
 
 bench-buckets: $(SYSTEM) ## compare `spore transfer` with rclone and s5cmd (root, minio); BUCKETS="large small" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_buckets $(BUCKETS)

@@ -9,6 +9,7 @@ A command continues a run from one checkpoint, saves the next, and exits. The ro
   to two holders in parallel. The SSH logins are timed again without data, and subtracted.
 
 The last row times `spore run` on a new machine, where it also joins and starts the agent.
+`bench_run_rivals` compares a run with rclone and restic.
 """
 
 from __future__ import annotations

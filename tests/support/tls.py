@@ -10,11 +10,11 @@ from pathlib import Path
 from select import select
 
 
-def new_certificate(folder: Path) -> Path:
+def new_certificate(folder: Path, address: str = "127.0.0.1") -> Path:
     """Return a file with a certificate and its key."""
     made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout - -subj /CN=store"
     path = folder / "store.pem"
-    path.write_bytes(subprocess.check_output([*made.split(), "-addext", "subjectAltName=IP:127.0.0.1"]))
+    path.write_bytes(subprocess.check_output([*made.split(), "-addext", f"subjectAltName=IP:{address}"]))
     return path
 
 
