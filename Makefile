@@ -132,6 +132,7 @@ bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/pytest -q -p no:xdist tests/benchmarks/bench_*.py --benchmark-only --benchmark-columns=min,median,max,rounds
 	$(BIN)/python tests/benchmarks/bench_agents.py
 	$(BIN)/python tests/benchmarks/bench_agreement.py
+	$(BIN)/python -m tests.benchmarks.bench_many_runs
 
 bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join eight" selects rows
 	$(BIN)/python -m tests.benchmarks.bench_targets $(TARGETS)

@@ -14,7 +14,7 @@ Memory: five tables of at most `KEPT_MAX` entries with at most `ANSWER_ROWS_MAX`
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from protocol.catalog import Catalog, StoredPage
 from protocol.sketch.sketch import Sketch
@@ -79,6 +79,8 @@ class CatalogCache:
         self._places: BoundedCache[Digest, tuple[Place, ...]] = BoundedCache()
         self._at: BoundedCache[str, tuple[Place, ...]] = BoundedCache()  # one place, or none
         self._changing: dict[str, int] = {}  # the number of in-flight batches that change each name or path
+        self._folders: dict[str, tuple[dict[str, Any], set[str]]] = {}  # see `parsed_below`; with the changed names
+        self.resets = 0  # how often the manifest has changed in an unknown way
 
     # --- lookups ---
 
@@ -122,6 +124,22 @@ class CatalogCache:
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
         return self._catalog.below(prefix, limit)
+
+    def parsed_below(self, prefix: str, limit: int, parse: Callable[[Record], Answer | None]) -> list[Answer]:
+        """Parse the newest live record of each name below a prefix, and leave out None. Only changed names are read.
+
+        All calls for one prefix must pass the same pure function.
+        """
+        if prefix not in self._folders:
+            self._folders[prefix] = {}, {record.name for record in self.below(prefix, limit)}
+        parsed, changed = self._folders[prefix]
+        for name in sorted(changed):
+            parsed.pop(name, None)
+            versions = self._catalog.versions(name)
+            if versions and versions[0].state is State.LIVE and (answer := parse(versions[0])) is not None:
+                parsed[name] = answer
+        changed.clear()
+        return [*parsed.values()]
 
     def stored(self, after: Digest, limit: int) -> StoredPage:
         return self._catalog.stored(after, limit)
@@ -197,12 +215,16 @@ class CatalogCache:
                 self._changing[label] = left
 
     def forget(self) -> None:
+        self.resets += 1
+        self._folders = {}
         for table in (self._versions, self._statements, self._sharers, self._places, self._at):
             table.clear()
 
     def committed(self, batch: Batch) -> None:
         """Update the cache with a committed batch, deletions first, as the manifest does."""
         self.ended(batch)
+        for prefix, (_, changed) in self._folders.items():
+            changed.update(name for name in _labels(batch) if name.startswith(f"{prefix}/"))
         for key in batch.forget_records:
             self._drop_record(key)
         for path in batch.forget_places:

@@ -401,6 +401,7 @@ class NodeCore:
             self._replan()
         self.guests.on_rows_committed(rows)
         self.sweep.on_records(len(rows.records))
+        self.sweep.settled.on_rows(rows)
         for record in rows.records:
             self.retention.on_record(record)
             if record.kind == RESERVED_KIND:
@@ -480,6 +481,8 @@ class NodeCore:
         if folder := folder_of(record.name):
             self.ctx.emit(DocumentChanged(folder))
         name = self.declarations.on_record(record)
+        if name:
+            self.sweep.settled.forget()  # the sweep fetches the parts of a pinned stream
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
 

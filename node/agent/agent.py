@@ -72,7 +72,7 @@ from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
 from protocol.replication.exposure import Exposure
 from protocol.streams.durability import Demand, is_durable
-from protocol.values import Digest, Place, Record
+from protocol.values import Batch, Digest, Place, Record
 from protocol.verdict import MemberVerdict
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
@@ -155,7 +155,7 @@ class Agent(AgentContext):
         for work in periodic.PERMANENT_TASKS:
             self.spawn(self.persist(work, self), permanent=f"periodic: {work.__name__}")
         self.spawn(self.persist(self.external.copy_outside), permanent="periodic: copy_outside")
-        self.committer.on_committed = self.external.buckets.on_committed
+        self.committer.on_committed = self._on_committed
         self.executor.tables.on_records = self._on_many_records
         self.external.buckets.follow_fleet()
         self.speculative_uploader.start()
@@ -179,6 +179,10 @@ class Agent(AgentContext):
         if declaration := self.core.capabilities.declaration():
             self.post(declaration)
         self.perform(f.SetTimer("tick", self.now_ms() + FIRST_TICK_MS))
+
+    def _on_committed(self, batches: list[Batch]) -> None:
+        self.external.buckets.on_committed(batches)
+        self.run_monitor.index.on_committed(batches)
 
     def _on_many_records(self) -> None:
         self.external.buckets.on_many_records()

@@ -71,7 +71,10 @@ class Leftovers:
         store = self._context.store
         owners = (store.node,) if store.shared else (store.node, "")
         for folder in PRIVATE_FOLDERS:
+            placed = self._context.manifest.thread_catalog.placed_in(folder)
             for name, entry in walk(store.root / folder, ignore_error, enters=lambda _: False):
+                if name in placed:
+                    continue
                 facts = private_facts(name)
                 path = f"{folder}/{name}" + "/" * entry.is_dir(follow_symlinks=False)
                 if facts and facts[1] in owners and not self._context.blobstore.place_at(path):

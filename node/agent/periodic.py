@@ -14,7 +14,7 @@ from node.pki.certificates import renewal_due
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
-from protocol.names import held_facts
+from protocol.names import OWN_FOLDER, held_facts
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Batch, Digest
 from storage.blobstore.disk_space import DiskState
@@ -132,7 +132,8 @@ async def watch_log(context: AgentContext) -> None:
 async def record_replaced_versions(context: AgentContext) -> None:
     """At startup, index older versions whose files were moved aside just before a crash, so cleanup keeps them."""
     try:
-        places = await context.in_thread(context.blobstore.unrecorded)
+        placed = context.manifest.placed_in(f"{OWN_FOLDER}/versions")
+        places = await context.in_thread(context.blobstore.unrecorded, placed)
         if places:
             await context.manifest.apply([Batch(places=places)])
     except (OSError, ManifestFailedError) as error:  # the files are kept; the next start records them

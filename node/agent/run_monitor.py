@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 
 from node.agent import procedures
 from node.agent.run_alerts import alerts_about
+from node.agent.run_index import RunIndex
 from node.ipc.errors import ApiError
 from protocol.errors import Code, Reason
 from protocol.run_states import INTERRUPTED, RUNNING, UNSAFE
-from protocol.runs.health import RunHealth, health_of, is_recent, run_names, undeleted_reports
+from protocol.runs.health import RunHealth, health_of, undeleted_reports
 from protocol.runs.progress import IsDurable, Progress, progress_of
 from protocol.runs.reports import Report
 from protocol.runs.tracking import Tracker
@@ -47,6 +48,7 @@ class RunMonitor:
         self._context, self._runs, self._obstacles, self._is_durable = context, runs, obstacles, is_durable
         self._followed: dict[str, _Followed] = {}
         self.uplink = obstacles.uplink
+        self.index = RunIndex(context, self.health)
         self._recent: list[RunHealth] = []
         self._recent_until = 0.0
 
@@ -60,10 +62,9 @@ class RunMonitor:
 
     def recent(self) -> list[RunHealth]:
         """Describe the runs that are live, or were within a day. With many runs, the result is reused for a while."""
-        began, view = time.thread_time(), self._context.core.streams
+        began = time.thread_time()
         if time.monotonic() >= self._recent_until:
-            described = (self.health(run) for run in run_names(view) if is_recent(view, run))
-            self._recent = [health for health in described if health is not None]
+            self._recent = self.index.recent()
             self._recent_until = time.monotonic() + TIME_SHARE * (time.thread_time() - began)
         return self._recent
 
@@ -92,8 +93,7 @@ class RunMonitor:
         return (followed.alerts, followed.advice) if followed is not None else (None, "")
 
     async def follow(self) -> None:
-        view = self._context.core.streams
-        for run in run_names(view):
+        for run in self.index.active():
             self._recover(run)
             await asyncio.sleep(0)
         while True:

@@ -173,6 +173,7 @@ class RunLeases:
         """End the leases that nobody renews after this agent has started. Other nodes would show those runs as live."""
         known = await self._context.manifest.queries.beginning(LEASES)
         own = [lease for lease in known if lease.origin == self._context.node and ("state", RUNNING) in lease.meta]
+        del known  # the records of all runs
         await asyncio.sleep(SILENT_SECONDS)
         for lease in own:
             run = lease.name.removeprefix(LEASES)

@@ -218,7 +218,7 @@ class Feed:
     async def _runs(self) -> None:
         rows = await self._api.route("runs")(name="", user=0)
         self._publish("runs", runs.overview(rows, self._current_alerts))
-        self._publish("watches", watches.without_runs(await self._api.route("watches")(), rows))
+        self._publish("watches", watches.without_runs(await self._api.route("watches")(only="plain"), rows))
 
     async def _alerts(self) -> None:
         """An alert about a run is shown in that run's row."""

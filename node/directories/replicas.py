@@ -74,7 +74,8 @@ class DirectoryReplicas(Assembler):
     def _known(self) -> Collection[str]:
         """Return the directory artifacts that a sweep visits. The sweep also collects the awaited parts again."""
         self._awaited.clear()
-        indexes = self._context.core.ctx.catalog.below(INDEX_KIND, EPOCH_RECORDS_MAX)
+        catalog = self._context.core.ctx.catalog
+        indexes = (each for kind in self._kinds() for each in catalog.below(f"{INDEX_KIND}/{kind}", EPOCH_RECORDS_MAX))
         return {called(index.name) for index in indexes if marks.is_directory(index)}
 
     def _concerns(self, record: Record) -> bool:

@@ -63,6 +63,8 @@ async def reveal_writes(ingestor: IngestContext, path: str = "") -> Revealed:
     while not path and (page := await ingestor.manifest.queries.places(after, PLACES_PAGE)):
         changed |= await _reveal_unreported(ingestor, watcher, page)
         after = page[-1].path
+        if after.startswith(f"{OWN_FOLDER}/"):  # no user writes there, and it has the parts of all runs
+            after = f"{OWN_FOLDER}/\U0010ffff"
     changed |= await reveal_reported_writes(ingestor, path)  # last, for a writer that has closed its file meanwhile
     if not path and watcher is ingestor.watcher and all(changed.values()):
         overwrites.note_check(began, began_ns)

@@ -57,6 +57,15 @@ class Client:
         self.send(command, arguments)
         return self.receive()["answer"]
 
+    def watches(self, only: str) -> Any:
+        """List at least the watches that `only` selects. An older agent lists all."""
+        try:
+            return self.ask("watches", only=only)
+        except AgentResponseError as error:
+            if error.code is not Code.UNSUPPORTED_REQUEST:
+                raise
+        return self.ask("watches")
+
     def rows(self, command: str, **arguments: Any) -> Iterator[Any]:
         """Send a request and yield its streamed responses."""
         self.send(command, arguments)

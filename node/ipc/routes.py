@@ -417,7 +417,15 @@ ROUTES: Mapping[str, Route] = {
         takes_user=True,
     ),
     # Lists the watched directories of the cluster.
-    "watches": Route("watch", {}, takes_user=True),
+    "watches": Route(
+        "watch",
+        {
+            # Besides this node's running watches, list only: none (`running`), those of no run (`plain`), those at or
+            # below `watch/NAME`, or those that an absolute path has had here.
+            "only": _WORD,
+        },
+        takes_user=True,
+    ),
     # Scans now, and waits until that snapshot is durable.
     "snapshot": Route(
         "watch",

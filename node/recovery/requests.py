@@ -101,7 +101,7 @@ class StoreRequests:
             return Reason(Code.NOT_FOUND, text)
         return NO_REASON if is_whole else LACKS_PARTS
 
-    async def watches(self, user: int) -> list[Row]:
+    async def watches(self, user: int, only: str = "") -> list[Row]:
         return list(map(self._newest, self._store.directories()))
 
     def _newest(self, name: str) -> Row:

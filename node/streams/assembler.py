@@ -15,7 +15,8 @@ from node.runtime.context import AgentContext
 from protocol.composites import retired_epoch
 from protocol.effects import Report
 from protocol.errors import SporeError
-from protocol.names import called
+from protocol.fleet import WATCH_KIND
+from protocol.names import INDEX_KIND, called
 from protocol.values import Batch, Record
 
 HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
@@ -52,7 +53,11 @@ class Assembler(ABC):
 
     def _known(self) -> Collection[str]:
         """Return the streams with snapshots that a sweep visits."""
-        return self._context.core.streams.names()
+        return [stream for kind in self._kinds() for stream in self._context.core.streams.names(kind)]
+
+    def _kinds(self) -> set[str]:
+        """Return the kinds that have snapshots. No node assembles those of runs and watched directories."""
+        return {*self._context.manifest.folders(INDEX_KIND)} - {WATCH_KIND}
 
     @abstractmethod
     def _concerns(self, record: Record) -> bool:

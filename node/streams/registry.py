@@ -12,11 +12,12 @@ from node.runtime.context import AgentContext
 from node.streams import retiring
 from node.streams.saves import prune_saves
 from node.streams.writer import StreamError, StreamWriter, ask_all
+from protocol.clock import age_ms
 from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.holds import held_snapshot
-from protocol.names import PART_KIND, called, is_composite, kind_in
+from protocol.names import kind_in
 from protocol.retention import deleting, upkeep
 from protocol.runs import input_holds
 from protocol.streams import pruning
@@ -24,6 +25,8 @@ from protocol.streams.writer import KeepPolicy
 from protocol.values import Record
 
 COLLECT_SECONDS = 3600.0  # on average; the jitter lets one node's retirement reach the others before they repeat it
+IDLE_MS = 2 * pruning.GRACE_MS  # by then, a round has retired what a dead writer left
+IDLE_STREAMS_MAX = 250  # per round; each of 3,000 runs is then visited about once a day
 SPACE_SECONDS = 8.0  # between deleted runs that are retired for space; a holder reports its free space within 6 s
 
 
@@ -67,9 +70,7 @@ class Streams:
                 await self._purge(run, "it was deleted more than 24 hours ago")
             with suppress(StreamError):
                 await ask_all(self._context, input_holds.review(self._context.core.streams))
-            streams = set(self._context.core.streams.names())
-            async for page in self._context.manifest.queries.all_artifacts(f"{PART_KIND}/*"):
-                streams |= {called(each.record.name) for each in page if is_composite(each.record.name)}
+            streams = await self._due_streams()
             for stream in sorted(streams):
                 writing = self.writers[stream].state.epoch if stream in self.writers else ""
                 with suppress(StreamError):  # the disk takes no writes; the next round tries again
@@ -81,6 +82,15 @@ class Streams:
                     if not self._context.core.anti_entropy.is_catching_up():
                         await prune_saves(self._context, folder)
                 await asyncio.sleep(0)
+
+    async def _due_streams(self) -> list[str]:
+        """Return the streams that were written recently, and a sample of the others. A late visit only keeps more."""
+        recent: list[str] = []
+        idle: list[str] = []
+        for stream, stamp in await self._context.manifest.queries.stream_stamps():
+            (recent if age_ms(stamp, self._context.now_ms()) < IDLE_MS else idle).append(stream)
+        random.shuffle(idle)
+        return recent + idle[:IDLE_STREAMS_MAX]
 
     async def _tidy(self, stream: str) -> None:
         """Apply the retention policy to a watched directory that has no writer here. Raises StreamError."""

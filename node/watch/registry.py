@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ class RegistryError(SporeError):
     code = Code.DATA_DAMAGED
 
 
-@dataclass(slots=True)
+@dataclass
 class Registration:
     """A directory that is watched, was watched, or was restored."""
 
@@ -79,8 +79,8 @@ class Registry:
             active = [each for each in self.registrations if each.active]
             inactive = [each for each in self.registrations if not each.active]
             self.registrations = active + inactive[-INACTIVE_MAX:]
-            rows = [asdict(each) for each in self.registrations]
-            content = json.dumps({"watches": rows}, indent=1).encode()
+            rows = [vars(each) for each in self.registrations]
+            content = json.dumps({"watches": rows}).encode()
             with storage_errors(f"write {self.file}"):
                 await asyncio.to_thread(replace_file, self.file, content)
 

@@ -185,6 +185,10 @@ class Watches:
                 return watch
         return None
 
+    def streams_at(self, path: str) -> list[str]:
+        """Return the streams that a directory has had on this node."""
+        return [stream_of(each.name) for each in self._registry.registrations if each.path == path]
+
     def announce(self, path: str, terms: AttemptTerms) -> None:
         """Note that an attempt of `spore run` is about to watch a directory. It replaces the run's earlier attempts."""
         others = [(other_path, other) for other_path, other in self._announced.items() if other.name != terms.name]

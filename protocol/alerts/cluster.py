@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from protocol.alerts.records import EXPIRES, LAGGING, RENEWED, NodeReport, current_below
+from protocol.alerts.records import EXPIRES, LAGGING, NodeReport, stated_problems
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
 from protocol.gossip.members import Membership
 from protocol.names import RESERVED_KIND, called, is_composite
@@ -109,7 +109,7 @@ def _shortage_of(view: StreamView, row: Member, report: NodeReport, was_sent: bo
 
 def observe_lags(view: StreamView, found: Observation) -> None:
     """Add an alert for each node that has reported a lagging database. The loss of that node is no recovery."""
-    for record in current_below(view.ctx, RENEWED):
+    for record in stated_problems(view.ctx):
         node = record.origin
         text = text_in(record.meta, LAGGING)
         if not text or node in view.members.removed:
@@ -127,7 +127,7 @@ def is_expiring(not_before_seconds: int, not_after_seconds: int, now_ms: int) ->
 def observe_certificates(view: StreamView, authority_expires_ms: int, found: Observation) -> None:
     """Add an alert for each node that has reported an expiring certificate, and for the certificate authority."""
     ctx, members = view.ctx, view.members
-    for record in current_below(ctx, RENEWED):
+    for record in stated_problems(ctx):
         node, expires_seconds = record.origin, number_in(record.meta, EXPIRES)
         if expires_seconds is None or node in members.removed:
             continue

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import lru_cache
 
 from protocol.alerts.values import WITHOUT_RECOVERY, Alert, Event, Key, Notice, printable, short_hash
 from protocol.context import Context
@@ -64,8 +63,7 @@ def current_below(ctx: Context, prefix: str) -> list[Record]:
     return [record for record in newest.values() if record.state is State.LIVE]
 
 
-@lru_cache(maxsize=RECORDS_MAX)  # a sender reads all records every second
-def _sent_of(record: Record) -> Sent | None:
+def _sent_of(record: Record) -> tuple[Key, Sent] | None:
     """Parse a record. Returns None for the event of a later release."""
     event = _EVENTS.get(text_in(record.meta, "event"))
     if event is None:
@@ -73,12 +71,20 @@ def _sent_of(record: Record) -> Sent | None:
     occurrences = tuple(text_in(record.meta, "occurrences").split())
     subject, message = printable(text_in(record.meta, "subject")), printable(text_in(record.meta, "message"))
     alert = Alert(event, subject, message, occurrences[-1] if occurrences else "")
-    return Sent(alert, number_in(record.meta, "open") == 1, occurrences, record.origin, record.hlc)
+    return alert.key, Sent(alert, number_in(record.meta, "open") == 1, occurrences, record.origin, record.hlc)
 
 
 def all_sent(ctx: Context) -> dict[Key, Sent]:
-    parsed = [_sent_of(record) for record in current_below(ctx, SENT)]
-    return {sent.alert.key: sent for sent in parsed if sent is not None}
+    return dict(ctx.catalog.parsed_below(SENT, RECORDS_MAX, _sent_of))
+
+
+def stated_problems(ctx: Context) -> list[Record]:
+    """Return the records in which nodes report an expiring certificate or a lagging database."""
+    return ctx.catalog.parsed_below(RENEWED, RECORDS_MAX, _if_problem)
+
+
+def _if_problem(record: Record) -> Record | None:
+    return record if text_in(record.meta, LAGGING) or number_in(record.meta, EXPIRES) is not None else None
 
 
 def after(notice: Notice, before: Sent | None, node: NodeId) -> Sent:

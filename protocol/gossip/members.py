@@ -305,6 +305,13 @@ class Membership:
         row = self._current_row(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
+    def copy_conditions(self) -> object:
+        """Return a value that changes whenever the same rows may give another answer about copies or placement."""
+        ctx = self.ctx
+        rows = [self.own, *filter(None, map(self.row, self.peers))]
+        members = [(row.node in self.alive, self.is_around(row.node), counts_as(row)) for row in rows]
+        return ctx.fleet, ctx.catalog.resets, ctx.policy_copies(None, ctx.node), members
+
     def maintains(self, node: NodeId, store: StoreId) -> bool:
         """Whether `node` would retract a lost copy in `store` itself: it is up or briefly down, and has that store."""
         row = self._current_row(node)

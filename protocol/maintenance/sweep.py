@@ -2,7 +2,8 @@
 
 It checks whether each record is pending, wanted here, under-replicated, surplus here, or beyond retention. It runs at
 startup, every `auto_sync_interval_seconds`, and when a node has left or has been down for the repair grace period. With
-very many records it runs less often, so that it uses at most a tenth of the time.
+very many records it runs less often, so that it uses at most a tenth of the time. Only the regular sweep skips
+`settled_pages`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from protocol.effects import Scan
 from protocol.events import Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
+from protocol.holds import hold_of
 from protocol.maintenance.eviction import Eviction
+from protocol.maintenance.settled_pages import KINDS, SettledPages
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
@@ -56,6 +59,9 @@ class Sweep:
         self.eviction = eviction
         self.releases = releases
         self.series = inbound.policy.series
+        self.settled = SettledPages(ctx, members)
+        self._after = START  # the key before the page that is being read
+        self._is_page_settled = False
         self._running = 0  # the operation number of the running sweep, 0 when none runs
         self._op = 0
         self._began_ms = 0
@@ -99,6 +105,8 @@ class Sweep:
             return
         while self._hurried and self._hurried[0] <= self.ctx.now_ms:
             heappop(self._hurried)
+            self.settled.forget()
+        self.settled.begin()
         self._op += 1
         self._running = self._op
         self._began_ms = self.ctx.now_ms
@@ -106,7 +114,11 @@ class Sweep:
         self.eviction.begin()
         self.series.begin()
         self.backlog.recount(at_once=False)  # no event marks the end of a down node's grace period
-        self.ctx.emit(Scan(self._op, START, self._page, unhurried=True))
+        self._read_after(START)
+
+    def _read_after(self, key: tuple[str, int, str]) -> None:
+        self._after = self.settled.skip(key)
+        self.ctx.emit(Scan(self._op, self._after, self._page, unhurried=True))
 
     def on_records(self, count: int) -> None:
         """Count newly committed records, to detect a burst."""
@@ -116,6 +128,7 @@ class Sweep:
         if event.op != self._running:
             return
         self._pushing = self.inbound.pushing()
+        self._is_page_settled = not (self.eviction.excess_bytes or self.members.has_root_peers())
         disorder = [(record, holdings) for record, holdings in event.page if not self._reconcile(record, holdings)]
         self.ctx.catalog.expect([r.name for r, _ in disorder], [r.digest for r, _ in disorder])
         for record, holdings in disorder:
@@ -123,7 +136,10 @@ class Sweep:
         self.repair.pump()
         self._page = PAGE_IN_DISORDER if len(disorder) > PAGE_IN_DISORDER // 2 else PAGE
         if not event.last and event.page:
-            self.ctx.emit(Scan(event.op, event.page[-1][0].key, self._page, unhurried=True))
+            last = event.page[-1][0].key
+            if self._is_page_settled and not disorder:
+                self.settled.add(self._after, last)
+            self._read_after(last)
             return
         self._running = 0
         if not self._catching_up and self.series.end():  # while catching up, newer checkpoints may still arrive
@@ -137,13 +153,17 @@ class Sweep:
         lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
             self.retention.committed(record)  # the name may have a version to drop
+            self._is_page_settled &= record.kind == RESERVED_KIND
         elif self.retention.retirements.covers(record):
             self.retention.committed(record)
+            self._is_page_settled = False
         self._before = record.name
+        hold = hold_of(record)  # `held_copies` retries in each sweep
+        self._is_page_settled &= record.kind in KINDS and (hold is None or hold.released or not hold.label)
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)
             self.eviction.consider(record, holdings)
-            self.releases.on_swept(record)
+            self._is_page_settled &= not self.releases.on_swept(record)
             return self._in_order(record, holdings)
         return True
 
@@ -154,9 +174,14 @@ class Sweep:
         """
         here = any(holding.store == self.ctx.store for holding in holdings)
         if record.key in self.backlog.open:
+            self._is_page_settled = False
             return here and record.origin == self.ctx.node
         if record.size <= SMALL_BYTES and record.origin in self._pushing:
+            self._is_page_settled = self._is_page_settled and self._has_copies(record, holdings, here)
             return True
+        return self._has_copies(record, holdings, here)
+
+    def _has_copies(self, record: Record, holdings: tuple[Holding, ...], here: bool) -> bool:
         copies = self.series.copies_needed(record)
         return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from protocol.clock import stamp_ms
-from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.holds import Cause, explanation
@@ -18,7 +17,7 @@ from protocol.runs.tracking import BEHIND_MS
 from protocol.shares.records import is_shared
 from protocol.steps import is_behind, step_of
 from protocol.streams.holding import PROTECTED_MS
-from protocol.streams.lease_record import LEASES, Lease, current_lease
+from protocol.streams.lease_record import Lease, current_lease
 from protocol.streams.summary import Summary, stream_of
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
@@ -78,13 +77,6 @@ class RunHealth:
     hosts: int  # that write each save
     attempts: tuple[Attempt, ...]  # oldest first; empty if an older release ran it
     is_durable_behind: bool = False  # no durable save has reached the step from which the run went backwards
-
-
-def run_names(view: StreamView) -> list[str]:
-    """Return the names that have a lease, including those of deleted runs."""
-    leases = view.ctx.catalog.below(LEASES.rstrip("/"), EPOCH_RECORDS_MAX)
-    names = {record.name.removeprefix(LEASES) for record in leases}
-    return sorted(name for name in names if "/" not in name)
 
 
 def is_recent(view: StreamView, run: str) -> bool:

@@ -101,18 +101,18 @@ class AuditRun:
         self.list_page()
 
     def list_page(self) -> None:
-        """Add the store's next page of digests to the audit, grouped by origin, kind and holders."""
+        """Add the store's next page of digests to the audit, grouped by ownership, kind and holders."""
         page = self.ctx.catalog.stored(self._listed_upto, PAGE)
         self.listed = page.last is None
         self._listed_upto = page.last or b""
         rows = Counter(row[0] for row in page.rows)
-        alike: dict[tuple[NodeId, str, Holders], list[Digest]] = {}
+        alike: dict[tuple[bool, str, Holders], list[Digest]] = {}
         special: dict[Digest, None] = {}
         for digest, origin, kind, holders in page.rows:
             if rows[digest] > 1 or digest in self._items or self.backlog.awaits(digest):
                 special[digest] = None
             else:
-                alike.setdefault((origin, kind, holders), []).append(digest)
+                alike.setdefault((origin == self.ctx.node, kind, holders), []).append(digest)
         for (_, _, holders), digests in alike.items():
             if candidates := self._sufficient(digests[0], holders):
                 self._bulk.add(digests, candidates)

@@ -77,14 +77,16 @@ class Releases:
             self._delete_duplicates(record.digest)
             self.on_swept(record)
 
-    def on_swept(self, record: Record) -> None:
-        """Decide again about a copy that this node has kept. It may have become surplus, also before a restart."""
+    def on_swept(self, record: Record) -> bool:
+        """Decide again about a kept copy that may have become surplus, also before a restart. False if none."""
         if self.ctx.excluded:
             may_be_surplus = not self.ctx.states(record.digest)  # an announced copy is a replica from before
         else:
             may_be_surplus = record.size > CHUNK_BYTES and self._is_disposable(record)
         if may_be_surplus and self._asks_holders and self.ctx.places(record.digest):
             self._review_again(record)
+            return True
+        return False
 
     def on_audit_question(self, digests: tuple[Digest, ...]) -> None:
         """Note the pending content whose private copy a peer's `spore safe` may count."""

@@ -8,7 +8,9 @@ from random import Random
 from protocol.alerts.outbox import DELIVERY_MS_MAX
 from protocol.alerts.sender import Failure
 from protocol.alerts.values import Notice
-from protocol.runs.health import RunHealth, health_of, is_recent, run_names
+from protocol.composites import EPOCH_RECORDS_MAX
+from protocol.runs.health import RunHealth, health_of, is_recent
+from protocol.streams.lease_record import LEASES
 from protocol.streams.view import StreamView
 from protocol.values import NodeId
 from simulations.engine.schedule import Schedule
@@ -38,3 +40,10 @@ class SimRuns:
     def recent(self) -> Sequence[RunHealth]:
         found = [health_of(self._view, run) for run in run_names(self._view) if is_recent(self._view, run)]
         return [health for health in found if health is not None]
+
+
+def run_names(view: StreamView) -> list[str]:
+    """Return the names that have a lease, including those of deleted runs."""
+    leases = view.ctx.catalog.below(LEASES.rstrip("/"), EPOCH_RECORDS_MAX)
+    names = {record.name.removeprefix(LEASES) for record in leases}
+    return sorted(name for name in names if "/" not in name)

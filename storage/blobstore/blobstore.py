@@ -312,9 +312,9 @@ class BlobStore:
         """Return the WAL entries, redirecting each whose file was replaced before a crash to spore's own copy."""
         return tuple(self._follow(entry) for entry in entries)
 
-    def unrecorded(self) -> tuple[Place, ...]:
+    def unrecorded(self, placed: Collection[str] = ()) -> tuple[Place, ...]:
         """Return older versions that were moved into `.spore/` before a crash and that the manifest lacks there."""
-        return self._private.unrecorded() + self.trees.unrecorded()
+        return self._private.unrecorded(placed) + self.trees.unrecorded()
 
     def of_root_peers(self, digest: Digest) -> Place | None:
         """Hard-link the internal copy of another node on the same root as our own; return the link's location."""

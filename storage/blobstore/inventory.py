@@ -53,6 +53,8 @@ class Records(Protocol):
 
     def sharers(self, digest: Digest) -> tuple[Record, ...]: ...
 
+    def placed_in(self, folder: str) -> set[str]: ...
+
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]: ...
 
 
@@ -86,7 +88,10 @@ class Inventory:
                 prefixes = [entry.name, *(f"{kind}/{entry.name}" for kind, per_node in kinds.items() if per_node)]
                 yield from self._walk(f"{PEERS_FOLDER}/{entry.name}/", prefixes)
         for folder in PRIVATE_FOLDERS:
+            placed = self.records.placed_in(folder)
             for entry in _entries(self.trees.store.root / folder):
+                if entry.name in placed:
+                    continue
                 with suppress(OSError, StoreError):
                     yield from self._private(folder, entry, keep_unrecorded)
         while self._unattached:

@@ -14,7 +14,7 @@ import errno
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -170,10 +170,13 @@ class PrivateFiles:
             if not ends:
                 self._pins.pop(path, None)
 
-    def unrecorded(self) -> tuple[Place, ...]:
-        """Return versions that were moved to `versions/` before a crash, but are recorded at their old paths."""
+    def unrecorded(self, placed: Collection[str]) -> tuple[Place, ...]:
+        """Return versions that were moved to `versions/` before a crash, but are recorded at their old paths.
+
+        `placed` has names in that directory that are known to be recorded there.
+        """
         found = []
-        for path in self._orphans(self._ours()):
+        for path in self._orphans(placed):
             digest = bytes.fromhex(path.rpartition("/")[2][:64])
             recorded = self._places.of(digest)
             if recorded and not any(map(self._is_intact, recorded)):
@@ -184,11 +187,9 @@ class PrivateFiles:
         status = entry_status(self._files, self._store.root / place.path)
         return status is not None and same_file(place, signature_of(status))
 
-    def _ours(self) -> list[str]:
-        return [path for path in map(self._own_path, self._files.listdir(self._store.versions)) if path]
-
-    def _orphans(self, ours: list[str]) -> list[str]:
-        return [path for path in ours if self._places.at(path) is None]
+    def _orphans(self, placed: Collection[str]) -> list[str]:
+        names = {*self._files.listdir(self._store.versions)} - {*placed}
+        return [path for path in map(self._own_path, names) if path and self._places.at(path) is None]
 
     def _own_path(self, name: str) -> str:
         """Return the path for a file name if it is one of this node's private copies, else ""."""

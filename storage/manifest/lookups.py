@@ -8,6 +8,7 @@ every commit.
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -65,6 +66,13 @@ _HOLDINGS = (
 _STATEMENTS = f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest = ? ORDER BY node, store LIMIT {HOLDERS_MAX}"
 _VERSIONS_OF = f"SELECT {RECORD_COLUMNS} FROM records WHERE name IN (%s) ORDER BY name, hlc DESC, origin DESC LIMIT %d"
 _BELOW = f"SELECT {RECORD_COLUMNS} FROM records WHERE name > ? AND name < ? ORDER BY name, hlc, origin LIMIT ?"
+# Skips from folder to folder along the index of names. Every name below the prefix ?1 must have a further slash.
+_FOLDER = "SELECT substr(name, 1, length(?1) + instr(substr(name, length(?1) + 1) || '/', '/') - 1) FROM records"
+_FOLDERS = (
+    f"WITH RECURSIVE found(path) AS (SELECT ({_FOLDER} WHERE name > ?1 AND name < ?2 ORDER BY name LIMIT 1) UNION ALL "
+    f"SELECT ({_FOLDER} WHERE name >= path || '0' AND name < ?2 ORDER BY name LIMIT 1) FROM found WHERE path NOTNULL) "
+    "SELECT substr(path, length(?1) + 1) FROM found WHERE path NOTNULL"
+)
 _STATEMENTS_OF = f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest IN (%s) ORDER BY digest, node, store LIMIT %d"
 _NAMES_BETWEEN = "SELECT 1 FROM records WHERE name BETWEEN ? AND ? LIMIT 1"
 _DIGESTS_BETWEEN = "SELECT 1 FROM holdings WHERE digest BETWEEN ? AND ? LIMIT 1"
@@ -74,6 +82,7 @@ _MEMBER = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node = ?"
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members ORDER BY node"
 _PLACES = f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ? ORDER BY path"
 _PLACE = f"SELECT {PLACE_COLUMNS} FROM places WHERE path = ?"
+_PLACED_IN = "SELECT json_group_array(substr(path, length(?1) + 1)) FROM places WHERE path > ?1 AND path < ?2"
 _PREFIXES = " ".join(f"WHEN r.name GLOB '{k}/*' THEN {len(k) + 2}" for k in (FOLDER_KIND, PART_KIND, INDEX_KIND))
 _CALLED = f"substr(r.name, CASE {_PREFIXES} ELSE 1 END)"
 _HELD_IN = "SELECT DISTINCT digest FROM holdings WHERE digest IN (%s) AND present = 1 AND store = X'{}' LIMIT %d"
@@ -156,6 +165,10 @@ class ManifestReader:
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
         return tuple(map(record_of, self._rows(_BELOW, f"{prefix}/", f"{prefix}0", limit)))  # "0" comes after "/"
 
+    def folders(self, prefix: str) -> list[str]:
+        """Return the next components of the names below a prefix of parts or indexes, with one lookup for each."""
+        return [row[0] for row in self._rows(_FOLDERS, f"{prefix}/", f"{prefix}0")]
+
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
         if not self._any_between(_NAMES_BETWEEN, names):
             return dict.fromkeys(names, ())
@@ -234,6 +247,10 @@ class ManifestReader:
 
     def places(self, digest: Digest) -> tuple[Place, ...]:
         return tuple(map(place_of, self._rows(_PLACES, digest)))
+
+    def placed_in(self, folder: str) -> set[str]:
+        """Return the recorded paths below a directory, relative to it. This is much faster than a lookup for each."""
+        return {*json.loads(self._rows(_PLACED_IN, f"{folder}/", f"{folder}0")[0][0])}
 
     def stores(self, digest: Digest) -> bool:
         return bool(self._rows("SELECT 1 FROM places WHERE digest = ? LIMIT 1", digest))

@@ -99,7 +99,9 @@ class Manifest(ManifestReader):
         self._writer = writer
         self._scanner = scanner
         self._sketch_store = sketch_store
-        self.set_diff = SetDiff(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
+        self.set_diff = SetDiff(
+            self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0], sketch_store.removed
+        )
         self._closers = AsyncExitStack()
 
     @classmethod

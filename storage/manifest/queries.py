@@ -57,6 +57,10 @@ _STREAMS = (  # by kind; the name of an index ends in 26 characters of epoch and
     "THEN substr(name, 1, length(name) - 26) END AS stream FROM records WHERE state = 0 AND "
     f"(name GLOB '{INDEX_KIND}/*' OR name GLOB '{PART_KIND}/*')) GROUP BY kind"
 )
+_STREAM_STAMPS = (
+    "SELECT substr(name, instr(name, '/') + 1, length(name) - instr(name, '/') - 26) AS stream, max(hlc) FROM records "
+    f"WHERE name GLOB '{INDEX_KIND}/*' OR name GLOB '{PART_KIND}/*' GROUP BY stream"
+)
 _HELD = "SELECT count(*), coalesce(sum(size), 0) FROM (SELECT max(size) AS size FROM places GROUP BY digest)"
 _HELD_FOR_OTHERS = (
     "SELECT coalesce(sum(size), 0) FROM (SELECT max(p.size) AS size FROM places AS p "
@@ -66,7 +70,8 @@ _HELD_FOR_OTHERS = (
 )
 _SIBLINGS = (  # searches the MessagePack bytes for the field's key
     "SELECT count(*), coalesce(sum(size), 0) FROM records "
-    f"WHERE state = 0 AND instr(name, '~') AND instr(meta, X'{pack_value(CONFLICT_OF).hex()}') "
+    "WHERE rowid IN (SELECT rowid FROM records WHERE instr(name, '~')) "  # reads only the index of names
+    f"AND state = 0 AND instr(meta, X'{pack_value(CONFLICT_OF).hex()}') "
     f"AND NOT instr(meta, X'{pack_value(UNTIL).hex()}')"
 )
 # The unary plus stops SQLite from doing one lookup per node. A put may have requested extra copies.
@@ -145,7 +150,7 @@ class Queries:
 
     def __init__(self, connection: aiosqlite.Connection) -> None:
         self._connection = connection
-        self._sums: dict[str, tuple[float, list[Row]]] = {}  # by statement: (expiry time, cached result)
+        self._sums: dict[str, tuple[float, list[Row], list[Row]]] = {}  # by statement: expiry, data version, result
 
     async def list_artifacts(
         self, glob: str | None = None, *, limit: int = LIST_ROWS_MAX, after: str = ""
@@ -211,6 +216,10 @@ class Queries:
         kinds = tuple(KindTotal(kind, *sums[kind]) for kind in sorted(sums))
         return Totals(sum(kind.artifacts for kind in kinds), sum(kind.size_bytes for kind in kinds), kinds)
 
+    async def stream_stamps(self) -> list[Row]:
+        """Return each stream's name, with the timestamp of its newest part or index."""
+        return await self._rows(_STREAM_STAMPS)
+
     async def held(self) -> tuple[int, int]:
         """Return the number and total size of the distinct digests in the local store."""
         return await self._sum(_HELD)
@@ -224,14 +233,15 @@ class Queries:
         return int(count), int(size_bytes)
 
     async def _cached(self, statement: str) -> list[Row]:
-        """Run a query over a whole table, caching the result if the query was slow."""
-        until, known = self._sums.get(statement, (0.0, []))
+        """Run a query over a whole table, and reuse the result until the next commit, or longer if it was slow."""
+        version = await self._rows("PRAGMA data_version")
+        until, known_version, known = self._sums.get(statement, (0.0, [], []))
         began = time.monotonic()
-        if began < until:
+        if began < until or version == known_version:
             return known
         known, ended = await self._rows(statement), time.monotonic()
         until = ended + HELD_SHARE * (ended - began) if ended - began > QUICK_SECONDS else 0.0
-        self._sums[statement] = (until, known)
+        self._sums[statement] = (until, version, known)
         return known
 
     async def beginning(self, prefix: str) -> tuple[Record, ...]:

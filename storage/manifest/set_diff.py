@@ -1,14 +1,23 @@
 """Finds rows by fingerprint, and compares pages of fingerprints with a peer's.
 
 A fingerprint starts with its row's digest (see `protocol.sketch.fingerprints`), so the digest indexes find records and
-holdings. Rows without content (tombstones, control records, members) are few and are scanned.
+holdings. Rows without content (tombstones, control records, members) are scanned, the newest control records first.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own column lists; values are always bound
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+import math
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Sequence,
+)
 
 from protocol.messages import Prints
 from protocol.sketch.fingerprints import (
@@ -24,6 +33,7 @@ from storage.manifest.rows import (
     HOLDING_COLUMNS,
     MEMBER_COLUMNS,
     RECORD_COLUMNS,
+    RECORD_WIDTH,
     Row,
     digest_head,
     holding_of,
@@ -49,9 +59,10 @@ _HOLDINGS_LIKE = (
     f"WITH wanted (low, high) AS (VALUES {{}}) SELECT {', '.join('h.' + c for c in HOLDING_COLUMNS.split(', '))} "
     "FROM wanted CROSS JOIN holdings AS h ON h.digest >= wanted.low AND h.digest < wanted.high AND h.present = 1"
 )
-_BARE_RECORDS = (
-    f"SELECT {RECORD_COLUMNS} FROM records WHERE state <> 0 "
-    f"UNION ALL SELECT {RECORD_COLUMNS} FROM records WHERE state = 0 AND {same_digest('digest', '?1')}"
+_TOMBSTONES = f"SELECT {RECORD_COLUMNS} FROM records WHERE state <> 0"
+_CONTROL_PAGE = (
+    f"SELECT {RECORD_COLUMNS}, rowid FROM records WHERE state = 0 AND {same_digest('digest', '?1')} AND rowid < ?2 "
+    f"ORDER BY rowid DESC LIMIT {SEARCHED_AT_ONCE}"
 )
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 
@@ -59,7 +70,8 @@ _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 class SetDiff:
     """Compares the manifest's rows with a peer's by their 64-bit hashes. `read` runs an SQL statement."""
 
-    def __init__(self, read: Read, key: bytes, count_rows: Callable[[], int]) -> None:
+    def __init__(self, read: Read, key: bytes, count_rows: Callable[[], int], removed: Container[int] = ()) -> None:
+        self._removed = removed
         self._read = read
         self._key = key
         self._count_rows = count_rows
@@ -77,10 +89,8 @@ class SetDiff:
                 del wanted[fingerprint]
             if found:
                 yield joined(found.values())
-        if wanted:
-            bare = [row for fingerprint, row in (await self._bare()).items() if fingerprint in wanted]
-            if bare:
-                yield joined(bare)
+        if wanted and (bare := await self._bare(wanted)):
+            yield joined(bare.values())
 
     async def fingerprint_pages(self) -> AsyncIterator[Prints]:
         """Yield all fingerprints in ascending order, in contiguous pages."""
@@ -112,8 +122,24 @@ class SetDiff:
             printed[holding_fingerprint(self._key, holding)] = Rows(holdings=(holding,))
         return printed
 
-    async def _bare(self) -> RowsByFingerprint:
-        records = map(record_of, await self._read(_BARE_RECORDS, (NO_DIGEST,)))
-        printed = {record_fingerprint(self._key, record): Rows(records=(record,)) for record in records}
+    async def _bare(self, wanted: Collection[int] | None = None) -> RowsByFingerprint:
+        """Return the rows without content, oldest first. With `wanted`, read only as far as those may be."""
+        found: RowsByFingerprint = {}
+        async for page in self._bare_pages():
+            found |= {each: page[each] for each in page if wanted is None or each in wanted}
+            if wanted and all(each in found or each in self._removed for each in wanted):
+                break
+        return dict(reversed(found.items()))
+
+    async def _bare_pages(self) -> AsyncIterator[RowsByFingerprint]:
+        rows = await self._read(_CONTROL_PAGE, (NO_DIGEST, math.inf))
+        yield self._printed(rows)
         members = map(member_of, await self._read(_MEMBERS, ()))
-        return printed | {member_fingerprint(self._key, member): Rows(members=(member,)) for member in members}
+        yield {member_fingerprint(self._key, member): Rows(members=(member,)) for member in members}
+        while rows and (rows := await self._read(_CONTROL_PAGE, (NO_DIGEST, rows[-1][-1]))):
+            yield self._printed(rows)
+        yield self._printed((await self._read(_TOMBSTONES, ()))[::-1])
+
+    def _printed(self, rows: list[Row]) -> RowsByFingerprint:
+        records = (record_of(row[:RECORD_WIDTH]) for row in rows)
+        return {record_fingerprint(self._key, record): Rows(records=(record,)) for record in records}

@@ -25,6 +25,7 @@ from storage.manifest.counters import Counts
 from storage.manifest.lookups import connect_reader
 
 TAIL_MAX = 100_000  # unsaved changes: half a second at startup, and 800 kB in the file
+REMOVED_MAX = 10_000  # a row that is forgotten only costs a longer search
 READ_ROWS = 10_000  # batch size when the sketch is rebuilt from all rows
 
 READ_SAVED = "SELECT frame FROM sketch"
@@ -40,6 +41,7 @@ class SketchStore:
 
     def __init__(self, sketch: Sketch, tail: int, noted: int) -> None:
         self.sketch = sketch
+        self.removed: set[int] = set()  # some recently deleted rows, for which a peer may still ask
         self._tail = tail  # changes in `unsketched`
         self._noted = noted  # the id of its last row; ids are not reused within a run
 
@@ -79,6 +81,10 @@ class SketchStore:
     def committed(self, counts: Counts) -> None:
         """Apply a committed transaction's added and removed row hashes to the sketch in memory."""
         self.sketch.apply(counts.added, counts.removed)
+        if len(self.removed) > REMOVED_MAX:
+            self.removed.clear()
+        self.removed |= {*counts.removed}
+        self.removed -= {*counts.added}
         self._tail += len(counts.added) + len(counts.removed)
 
 

@@ -67,6 +67,9 @@ class Records:
     def sharers(self, digest: Digest) -> tuple[Record, ...]:
         return tuple(record for record in self._records if record.digest == digest)
 
+    def placed_in(self, folder: str) -> set[str]:
+        return set()
+
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
         return tuple(record for record in self._records if record.name.startswith(f"{prefix}/"))[:limit]
 

@@ -47,6 +47,9 @@ class Memory:
     def sketch(self) -> SimpleNamespace:
         return SimpleNamespace(fold=lambda: (sum(map(len, self.records.values())), 0))
 
+    def placed_in(self, folder: str) -> set[str]:
+        return set()
+
     def below(self, prefix: str, limit: int) -> list[Record]:
         return [records[0] for name, records in list(self.records.items()) if name.startswith(f"{prefix}/")][:limit]
 

@@ -40,7 +40,8 @@ def unknown_content(context: AgentContext) -> set[str]:
     unknown = set()
     for folder in PRIVATE_FOLDERS:
         with suppress(FileNotFoundError):
-            for parsed in filter(None, map(PRIVATE_NAME.fullmatch, os.listdir(store.root / folder))):
+            unplaced = {*os.listdir(store.root / folder)} - context.manifest.thread_catalog.placed_in(folder)
+            for parsed in filter(None, map(PRIVATE_NAME.fullmatch, unplaced)):
                 digest, link_holder, suffix = parsed.groups()  # the WAL lists the links to users' files
                 is_ours = suffix in own_suffixes and not link_holder
                 if is_ours and not context.blobstore.trees.places.of(bytes.fromhex(digest)):

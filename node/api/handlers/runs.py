@@ -15,7 +15,6 @@ from node.api.run_fit import Fit, fit_of
 from node.api.run_history import ProtectionRow, protections_of
 from node.api.stream_rows import StreamRows
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
 from node.streams import retiring
 from node.streams.writer import StreamError
@@ -23,7 +22,7 @@ from node.watch.terms import AttemptTerms, Choice
 from protocol.errors import Code, reason_of
 from protocol.holds import Cause
 from protocol.retention.watch_retention import Suspect, WatchPolicy
-from protocol.runs.health import last_deletion_ms, run_names
+from protocol.runs.health import RunHealth, last_deletion_ms
 from protocol.streams import order
 from protocol.streams.lease_record import LEASES, lease_of
 from protocol.streams.summary import COMMAND_BYTES_MAX, Summary, stream_of
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.1
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
 SCAN_SECONDS = 10.0  # that a command's start waits for the first scan
-NO_SNAPSHOT: JsonObject = {"step": None, "checkpoint": "", "time": None, "bytes": 0, "copies": 0, "durable": False}
 
 
 class RunState(TypedDict):
@@ -88,18 +86,25 @@ class RunsHandler:
 
     async def runs(self, name: str = "", user: int = 0) -> list[RunRow | RunDetails]:
         """List all runs, or the run `name` with its attempts. A deleted run is left out."""
-        view = self.agent.core.streams
-        describer = StreamRows(view, self.agent.is_snapshot_durable)
+        monitor = self.agent.run_monitor
+        if name:
+            if (health := monitor.health(require_run_name(name))) is None:
+                raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
+            return [self._row(health, user)]
         rows: list[RunRow | RunDetails] = []
-        streams = {row["name"]: dict(row) for row in await WatchHandler(self.agent).watches()}
-        for run in [require_run_name(name)] if name else run_names(view):
-            if (health := self.agent.run_monitor.health(run)) is None:
+        for run in monitor.index.names():
+            described = monitor.index.describe(run)
+            if described.health is None:
                 continue
-            rows.append(describer.run(health, streams.get(run, NO_SNAPSHOT), user if name else None))
-            await asyncio.sleep(0)
-        if name and not rows:
-            raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
+            if described.row is None:
+                described.row = self._row(described.health, None)
+                await asyncio.sleep(0)
+            rows.append(described.row)
         return rows
+
+    def _row(self, health: RunHealth, user: int | None) -> RunRow | RunDetails:
+        describer = StreamRows(self.agent.core.streams, self.agent.is_snapshot_durable)
+        return describer.run(health, {**WatchHandler(self.agent).row(health.name, 0)}, user)
 
     async def run_state(self, run: str, timeout_seconds: float) -> RunState:
         """Catch up with the other nodes' records, and then report what is known of a run."""

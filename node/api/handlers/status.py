@@ -205,8 +205,9 @@ class StatusHandler:
         members = agent.core.members
         ways = {str(way["peer"]): str(way["why"]) for way in agent.breakers.facts()}
         rows: list[r.Peer] = []
-        for node in sorted({*members.peers, *(m.node for m in agent.manifest.members())} - {agent.node}):
-            member = members.alive.get(node) or agent.manifest.member(node)
+        known = {member.node: member for member in agent.manifest.members()}
+        for node in sorted({*members.peers, *known} - {agent.node}):
+            member = members.alive.get(node) or known.get(node)
             host = agent.fleet.host(node)
             rows.append(
                 {

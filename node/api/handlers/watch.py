@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -24,7 +25,7 @@ from node.watch.shares.registry import incompleteness
 from protocol.composites import Position, is_index, needs_of, part_name, position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import WATCH_KIND
-from protocol.names import called, is_composite
+from protocol.names import INDEX_KIND, called, is_composite
 from protocol.retention.watch_retention import KEEP_LAST
 from protocol.shares.records import InvalidShareError, is_shared
 from protocol.streams.order import snapshots_of
@@ -74,7 +75,7 @@ class WatchHandler:
             raise ApiError(reason_of(error), EXIT_USAGE) from error
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        row = self._row(watch.registration.name, user)
+        row = self.row(watch.registration.name, user)
         if watch.registration.attempt_ms:
             lineage = self.agent.watches.lineage_of(watch.registration)
             nearest = dict(islice(lineage.ancestors.items(), ANCESTORS_MAX))
@@ -86,19 +87,31 @@ class WatchHandler:
             watch = await self.agent.watches.unwatch(name, user)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
-        return self._row(watch.registration.name, user) | {"path": watch.registration.path}
+        return self.row(watch.registration.name, user) | {"path": watch.registration.path}
 
-    async def watches(self, user: int = 0) -> list[WatchRow]:
-        """List the watched directories of the whole cluster, including those whose node is gone."""
-        streams = self.agent.core.streams.names(WATCH_KIND, shared=False)
+    async def watches(self, user: int = 0, only: str = "") -> list[WatchRow]:
+        """List this node's running watches, and all others that `only` selects, even if their node is gone."""
+        view = self.agent.core.streams
+        streams = [stream for top in self._selected(only) for stream in view.names(top, shared=False)]
         names = {*(short_name(stream) for stream in streams if not is_output(stream)), *self.agent.watches.active}
         rows = []
         for name in sorted(names):
-            rows.append(self._row(name, user))
+            rows.append(self.row(name, user))
             await asyncio.sleep(0)
         return rows
 
-    def _row(self, name: str, user: int) -> WatchRow:
+    def _selected(self, only: str) -> Collection[str]:
+        if only.startswith("/"):
+            return self.agent.watches.streams_at(only)
+        if only.startswith(f"{WATCH_KIND}/"):
+            return [only]
+        if only == "running":
+            return []
+        runs = self.agent.run_monitor.index.names() if only == "plain" else []
+        tops = {*self.agent.manifest.folders(f"{INDEX_KIND}/{WATCH_KIND}")} - {*runs}
+        return [f"{WATCH_KIND}/{top}" for top in tops]
+
+    def row(self, name: str, user: int) -> WatchRow:
         known, watch = snapshots_of(self.agent.core.streams, name), self.agent.watches.active.get(name)
         newest = (watch.writer.head if watch else None) or next(iter(known), None)
         row: WatchRow = {  # type: ignore[typeddict-item]  # mypy asks for the optional "lineage"

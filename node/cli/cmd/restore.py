@@ -14,6 +14,7 @@ import click
 from node.cli.options import SECONDS, UserPath, ask, command
 from node.cli.stores import locations, opened, store_option
 from node.ipc.address import default_folder
+from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.ipc.runs import DIRECTORY
 from node.render.text import counted, in_bytes, moment, plain, print_json, print_json_rows, print_result, print_table
@@ -327,7 +328,9 @@ def _name_other_directories(data: Path, name: str, options: list[str]) -> None:
     from protocol.streams.summary import short_name
 
     prefix = short_name(name) + DIRECTORY
-    for row in ask(data, "watches"):
+    with Client(data) as client:
+        rows = client.watches(f"watch/{short_name(name)}")
+    for row in rows:
         if row["name"].startswith(prefix) and row["snapshots"]:
             line = shlex.join(["spore", "restore", row["name"], row["name"].removeprefix(prefix), *options])
             click.echo(plain(f"spore: the run also has {row['path']}; restore it with: {line}"), err=True)

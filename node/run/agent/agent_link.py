@@ -108,6 +108,10 @@ class AgentLink:
         with Client(self.directory, ANSWER_SECONDS) as client:
             return client.ask(request, **arguments)
 
+    def watches(self, only: str) -> Any:
+        with Client(self.directory, ANSWER_SECONDS) as client:
+            return client.watches(only)
+
     def ask_if_supported(self, request: str, **arguments: Any) -> Any:
         """Send an optional request. Returns None if the agent runs an older release that does not know it.
 

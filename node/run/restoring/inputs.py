@@ -174,7 +174,7 @@ class Inputs:
 def visible_directories(options: Options, data: Path) -> list[Path]:
     """Return the directories in which spore keeps no files of its own: the run's, the inputs' and the watched ones."""
     with Client(data) as client:
-        watched = [Path(row["path"]) for row in client.ask("watches") if row["watched"]]
+        watched = [Path(row["path"]) for row in client.watches("running") if row["watched"]]
     inputs = [Path(os.path.realpath(each.folder or each.name.rpartition("/")[2])) for each in options.inputs]
     return [*options.given, *inputs, *watched]
 
@@ -182,7 +182,7 @@ def visible_directories(options: Options, data: Path) -> list[Path]:
 def _stored_directories(options: Options, agent_root: str) -> list[Path]:
     """Return the directories that an input must not change: the run's, all watched ones, and the agent's own."""
     with Client(options.data) as client:
-        watched = [Path(row["path"]) for row in client.ask("watches") if row["watched"]]
+        watched = [Path(row["path"]) for row in client.watches("running") if row["watched"]]
     of_agent = [Path(os.path.realpath(folder)) for folder in (options.data, agent_root)]
     return [*options.given, *options.folders, *watched, *of_agent]
 

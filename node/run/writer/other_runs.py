@@ -146,7 +146,8 @@ class RunFiles:
         """Derive a record from this machine's last attempt in the directory, because release 0.4.0 wrote none."""
         if not self._found:
             return None
-        watches = [(self._agent.directory, row["name"]) for row in self._agent.ask("watches")]
+        rows = self._agent.watches(os.path.realpath(self._folder))
+        watches = [(self._agent.directory, row["name"]) for row in rows]
         for private_node in self._options.data.glob("runs/*"):  # with `--to`, each run has a node NAME-HASH
             watches.append((private_node, private_node.name.rpartition("-")[0]))
         records = []

@@ -14,7 +14,7 @@ from protocol.holds import Cause
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
 from protocol.runs import reports as run_reports
 from protocol.runs.fit import Capacity, Resource, shortages, space_for, with_copies
-from protocol.runs.health import RECENT_MS, STALL_MS_MIN, Protection, RunHealth, health_of, is_recent, run_names
+from protocol.runs.health import RECENT_MS, STALL_MS_MIN, Protection, RunHealth, health_of, is_recent
 from protocol.runs.progress import UPLOADING, Checkpoint, Progress, progress_of
 from protocol.runs.reports import ATTEMPTS_MAX, Report, report_of, reports_of
 from protocol.runs.tracking import Tracker
@@ -23,6 +23,7 @@ from protocol.streams.lease_record import LEASES, Lease
 from protocol.streams.trash import Deletion, line_deletion_name
 from protocol.values import NO_DIGEST, Record
 from protocol.wire.fields import META_BYTES_MAX
+from simulations.fakes.alerts import run_names
 from tests.support.cores import member
 from tests.support.histories import HOLDERS, STREAM, Run
 
