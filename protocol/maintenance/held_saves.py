@@ -34,6 +34,7 @@ from protocol.replication.series import series_in
 from protocol.retention.regressions import regressions_in
 from protocol.retention.watch_retention import content_of
 from protocol.shares.records import is_shared
+from protocol.steps import step_of
 from protocol.streams.lease_record import current_lease
 from protocol.streams.summary import Summary, short_name
 from protocol.streams.upload_order import uploading
@@ -64,6 +65,7 @@ class _Group:
     is_newest: bool
     whole_bytes: int = 0  # the size of the next such save; 0 in a watched directory, where the driver estimates it
     series: str = ""  # common to one trainer's saves; "" in a watched directory, where they have one stream
+    is_deleted: bool = True  # False for a share that its trainer may still have; a copy does not show that
     files: list[tuple[Record, Place]] = field(default_factory=list)
 
     def is_file_in_root(self) -> bool:
@@ -152,7 +154,7 @@ class HeldSaves:
         """Give up the saves that exceed each trainer's allowance, and return whether there were any."""
         by_trainer: dict[str, list[_Group]] = {}
         for group in groups:
-            if event.has_watch or group.linked_bytes():
+            if group.is_deleted and (event.has_watch or group.linked_bytes()):
                 by_trainer.setdefault(group.series or group.stream, []).append(group)
         has_given_up = False
         for own in by_trainer.values():
@@ -180,7 +182,9 @@ class HeldSaves:
             in_turn = event.backing_up | self._content_in_turn(stream, history)
             for at, group in enumerate(groups):
                 is_needed = any(place.digest in in_turn for _, place in group.files)
-                saves[at] = replace(saves[at], is_in_turn=is_needed and not saves[at].has_remote_copy)
+                saves[at] = replace(
+                    saves[at], is_begun=is_needed, is_in_turn=is_needed and not saves[at].has_remote_copy
+                )
         chosen = beyond_allowance(saves, save_bytes, event.charged_bytes)
         return [(groups[saves.index(save)], save) for save in chosen]
 
@@ -198,9 +202,10 @@ class HeldSaves:
         for place in files:
             records = self._records_of(place)
             found = [self._group_of(record, place, snapshots) for record in records]
-            if found and all(each is not None for each in found) and (group := found[0]) is not None:
-                group = groups.setdefault(group.key, group)
+            if found and all(each is not None for each in found) and (first := found[0]) is not None:
+                group = groups.setdefault(first.key, first)
                 group.is_newest |= any(each is not None and each.is_newest for each in found)
+                group.is_deleted |= first.is_deleted
                 group.files.append((records[0], place))
         return list(groups.values())
 
@@ -225,7 +230,7 @@ class HeldSaves:
         if not is_composite(record.name):
             return self._group_of_artifact(record, place)
         if is_shared(record):
-            group = self._group_of_share(record)
+            group = self._group_of_share(record, place)
         elif kind_in(stream) == WATCH_KIND and ROTATED_MARK in record.meta:
             if stream not in snapshots:
                 snapshots[stream] = [index for index in self.view.snapshots(stream) if index.origin == self.ctx.node]
@@ -255,16 +260,18 @@ class HeldSaves:
             return False
         return series_in(record) is None or self._rotation.series.is_newest_checkpoint(record)
 
-    def _group_of_share(self, record: Record) -> _Group:
+    def _group_of_share(self, record: Record, place: Place) -> _Group:
         stream = called(record.name)
         save = self.view.save_of(record)
         own = [each for each in (save.known.values() if save else ()) if each.origin == self.ctx.node]
         last = max([record.hlc, *(each.hlc for each in own)])
-        later = (index for index in self.view.shares_beside(stream) if index.origin == self.ctx.node)
-        is_newest = not any(index.hlc > last for index in later)
+        beside = (index for index in self.view.shares_beside(stream) if index.origin == self.ctx.node)
+        later = {called(index.name) for index in beside if index.hlc > last}
         key = (stream, position_of(record.name).epoch)
         folder, _, name = stream.rpartition("/")
-        return _Group(key, stream, name, is_newest, sum(each.size for each in own), series=f"{folder}/")
+        is_last_link = is_held(place.path) and step_of(name) is not None  # a save such as `best` is held as a copy
+        is_deleted = is_last_link or stream in later
+        return _Group(key, stream, name, not later, sum(each.size for each in own), f"{folder}/", is_deleted)
 
     # --- giving up ---
 

@@ -216,17 +216,39 @@ def given_up(alpha: Bench, files: list[Place], free_bytes: int, volume: int = 1)
     return [gone for unlink in only(out, f.Unlink) for gone in unlink.places]
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
-def test_shares_give_way_but_not_the_newest(is_copy: bool) -> None:
+def shared(saves: str, is_copy: bool) -> tuple[Bench, list[Place]]:
     alpha, files, job = Bench().boot(), [], Job("job", 0, 2, (0,), 2, ("alpha", "beta"))
-    for step in (1, 2):
+    for step, name in enumerate(saves.split(), 1):
         path = private(step).path if is_copy else held_path(digest(step), "alpha", 7)
         files.append(file := replace(place(path, step, private=True), size=SAVE))
         source = f.PrivateCopy(file) if is_copy else f.Referenced(file)
-        writer = ShareWriter(alpha.core.streams, f"checkpoint/checkpoints/run/step-{step}", job, "1")
+        writer = ShareWriter(alpha.core.streams, f"checkpoint/checkpoints/run/{name}", job, str(step))
         post(alpha, writer.add(file.digest, file.digest, SAVE, source))
         share = Share(saved_ms=alpha.now_ms, size=SAVE, files=1)
         post(alpha, writer.index(digest(step + 100), digest(0), 1, f.Inline(b"x"), [file.digest], share))
+    return alpha, files
+
+
+@pytest.mark.parametrize(
+    ("saves", "is_copy", "lost"),
+    [
+        ("step-1 step-2 step-3 step-4", True, []),
+        ("step-1 step-2 step-3 step-4", False, ["step-2", "step-3"]),
+        ("step-1 best step-2 step-3", False, ["step-2"]),
+        ("last best last last", True, ["last"]),
+    ],
+)
+def test_the_allowance_spares_shares_that_the_trainer_may_still_have(
+    saves: str, is_copy: bool, lost: list[str]
+) -> None:
+    alpha, files = shared(saves, is_copy)
+    alpha.done(e.VolumeMeasured(1, POOL, SAVE, tuple(files[:-1]), has_watch=True))
+    assert [each.save for each in alpha.core.held_saves.given_up] == lost
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_shares_give_way_but_not_the_newest(is_copy: bool) -> None:
+    alpha, files = shared("step-1 step-2", is_copy)
     assert given_up(alpha, files, 2 * SAVE, volume=2) == []
     taking_space = files if is_copy else files[:1]  # the trainer still has the newest
     assert given_up(alpha, taking_space, -SAVE) == files[:1]
@@ -309,8 +331,8 @@ def surplus(trainer: Trainer, deleted: int, has_watch: bool = True, backing_up: 
 
 
 @pytest.mark.parametrize("is_copy", [False, True])
-def test_only_one_deleted_save_stays_however_much_space_is_reported(is_copy: bool) -> None:
-    assert surplus(Trainer().save(1, 2, 3, 4, size=SAVE, is_copy=is_copy), 3) == [1, 2]
+def test_only_the_last_deleted_save_stays_however_much_space_is_reported(is_copy: bool) -> None:
+    assert surplus(Trainer().save(1, 2, 3, 4, size=SAVE, is_copy=is_copy), 3) == [0, 1]
 
 
 def test_copies_on_another_disk_and_files_that_are_no_saves_have_no_allowance() -> None:
