@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from storage.files import FileLayer
+from storage.mounts import may_be_remote
 
 # A network file system may report the error of a write only at the next sync.
 ALLOCATING_CALLS = ("open", "mkdir", "writev", "pwrite", "ftruncate", "fallocate", "fsync", "fdatasync")
@@ -23,6 +24,10 @@ class QuotaLayer(FileLayer):
         self._unreported: set[int] = set()
         for name in ALLOCATING_CALLS:
             setattr(self, name, self._observed(name))
+
+    def may_hide_quota(self, path: Path, device: int) -> bool:
+        """Whether a copy that no allowance limits could take a trainer's room on the file system of `path`. Blocks."""
+        return device in self.limited_devices or may_be_remote(path)
 
     def take_refusal(self, device: int) -> bool:
         """Return whether a device has refused a write since the last call."""

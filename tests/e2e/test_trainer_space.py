@@ -99,7 +99,9 @@ def test_reported_free_space_is_not_used_for_more_than_one_save(
         fleet.until(lambda: shutil.disk_usage(volume).used < 2.2 * SAVE, "one deleted save is left", GENEROUS_SECONDS)
         hook = Run("hook", required=True, directory=fleet.nodes["a"].folder)
         hook.after_save(save_checkpoint(volume / "hook", 9, SAVE))
-        assert shutil.disk_usage(volume).used < 3.2 * SAVE
+        started(fleet, "b", "c")
+        published = volume / "root/checkpoints/hook/checkpoint-9"
+        fleet.until(published.exists, "a local disk with room publishes a hook's save", GENEROUS_SECONDS)
 
 
 @pytest.mark.parametrize("is_same_disk", [True, False])

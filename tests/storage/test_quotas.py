@@ -32,6 +32,7 @@ def test_a_file_whose_copy_exceeds_the_quota_is_linked(
     assert volume.read(place) == CONTENT
     if isinstance(files, QuotaLayer):
         assert [files.take_refusal(volume.bench.store.device) for _ in range(2)] == [True, False]
+        assert files.may_hide_quota(volume.top, volume.bench.store.device)
 
 
 def test_a_holder_at_its_quota_frees_its_trash_before_it_refuses(

@@ -45,12 +45,16 @@ class ShareHandler:
     async def share_host(self, name: str = "") -> ShareHost:
         core = self.agent.core
         in_one_piece = bool(name) and needs_one_piece(core.ctx.kind(name), core.streams.is_declared(name))
+        store = self.agent.store
+        free_bytes = await self._free_bytes() if name else None
+        probe = self.agent.file_layer.may_hide_quota
+        may_hide_quota = free_bytes is not None and await asyncio.to_thread(probe, store.root, store.device)
         return {
             "node": self.agent.node,
             "usable": not core.capabilities.lacking(STREAMS),
             "in_one_piece": in_one_piece,
-            "free_bytes": await self._free_bytes() if name else None,
-            "device": self.agent.store.device,
+            "free_bytes": free_bytes,
+            "device": store.device if may_hide_quota else None,
         }
 
     async def _free_bytes(self) -> int | None:

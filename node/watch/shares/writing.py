@@ -154,7 +154,9 @@ class ShareUpload:
             # A hard link does not protect a file from a trainer that saves into the same directory again.
             routing = self._context.fleet.routing_for(self._context.node)
             is_directory_reused = step_of(name_of(self.writer.name)) is None
-            copy_max_bytes = size if is_directory_reused else routing.copy_max_bytes
+            may_hide_quota = self._context.file_layer.may_hide_quota(path, status.st_dev)
+            is_crowded = may_hide_quota and status.st_dev == self._context.store.device
+            copy_max_bytes = size if is_directory_reused else routing.copy_max_bytes * (not is_crowded)
             number, text = self._parts.file(OutsideFile(fd, path, signature_of(status), copy_max_bytes, volume))
             extents = ((number, 0, size),)
         after = os.fstat(fd)
