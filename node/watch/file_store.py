@@ -207,7 +207,7 @@ class FileStore:
         top = Path(self._access.root)
         volume = WatchedVolume((top.parent, top), self.next_save.keep_free_bytes())
         if self.settings.is_attempt:
-            volume = volume_of_run(top, volume.keep_free_bytes)
+            volume = volume_of_run(top, volume.keep_free_bytes, self.settings.name if may_be_save(path) else "")
         number, text = self._parts.file(OutsideFile(fd, top / path, signature_of(status), copy_max_bytes, volume))
         return text, ((number, 0, status.st_size),)
 

@@ -76,11 +76,15 @@ def make_private_directory(folder: Path, data: Path, visible: Collection[Path] =
     return root / ASIDE
 
 
-def volume_of_run(root: Path, keep_free_bytes: int) -> WatchedVolume:
-    """Say where the agent may create `.spore-held` for a run's directory: in the base of its private directory."""
+def volume_of_run(root: Path, keep_free_bytes: int, saved_by: str = "") -> WatchedVolume:
+    """Say where the agent may create `.spore-held` for a run's directory: in the base of its private directory.
+
+    `saved_by` is the name of the run's watch, if the file to hold is one of its saves.
+    """
     private = private_directory(root, root)  # one in the data directory is of no use: the store's root is tried anyway
     bases = () if private.is_relative_to(root) else (private.parents[1],)
-    return WatchedVolume(bases, keep_free_bytes, last_parents=(root.parent, root))
+    run_tag = saved_by and sha256(os.fsencode(f"{saved_by}\0{root}")).hexdigest()[:16]
+    return WatchedVolume(bases, keep_free_bytes, (root.parent, root), run_tag)
 
 
 def volume_of_hook(folder: Path, data: Path, keep_free_bytes: int) -> WatchedVolume:

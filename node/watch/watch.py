@@ -388,6 +388,7 @@ class Watch:
             is_attempt=self.registration.is_attempt,
             is_supervised=self.registration.is_attempt and not has_ended,
             checkpoint_globs=tuple(self.registration.checkpoint_globs),
+            name=self.registration.name,
             has_backlog=bool(self._context.core.held_saves.files()),
             limited_devices=self._context.file_layer.limited_devices,
             keep_wal=kind is not None and kind.keep_wal,

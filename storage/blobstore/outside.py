@@ -55,6 +55,9 @@ class OutsideSpool:
     def accept(self, file: OutsideFile) -> Accepted:
         """Hash a file and keep its content. Raises a subclass of StoreError."""
         with storage_errors(f"accept {file.path}"):
+            if file.volume.run_tag:
+                for parent in (*file.volume.parents, *file.volume.last_parents):
+                    self.private.volume_links.release_predecessors(parent, file.volume.run_tag, file.stamp.mtime_ns)
             accepted = (
                 self._copy_to_root(file, file.copy_max_bytes)
                 or self._link_to_root(file)
@@ -108,7 +111,7 @@ class OutsideSpool:
         for parent in parents:
             if not _is_on(parent, file.stamp.device):
                 continue
-            with self.private.volume_links.new_file(parent) as held:
+            with self.private.volume_links.new_file(parent, file.volume.run_tag) as held:
                 if held is None:
                     continue
                 kept = self._copy_on_volume(file, held) if needs_copy else self._link_on_volume(file, held)

@@ -6,7 +6,8 @@ The hard link or copy is in `.spore-held/OWNER/`, beside the watched directory o
 Users can write to the directories above `OWNER`, so spore creates and deletes files only through descriptors that it
 opened without following symlinks. A volume may outlive the data directory, as in a restarted container. Each node
 therefore touches its directory regularly, and deletes those that nobody has touched for a day, or sooner if space is
-short. Their owner may only be stopped, and they may have the only copy of a save.
+short. Their owner may only be stopped, and they may have the only copy of a save. A run's saves also go once a later
+attempt has saved in the same directory, because they would take its room under a hidden quota.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from storage.files import FileLayer
 from storage.portable.no_follow import FILE_FLAGS, FOLDER_FLAGS
 
 ABSENT_SECONDS = 600.0  # twenty times the interval at which an agent calls `tidy`
+REPLACED_SECONDS = 90.0  # three such intervals
 ABANDONED_SECONDS = 86_400.0
 AMPLE_FACTOR = 2  # an absent node's files stay while this many times their size is free
 _OWNER = re.compile(r".+-[0-9a-f]{12}")
@@ -45,6 +47,7 @@ class WatchedVolume:
     parents: tuple[Path, ...]  # the directories that may get a `.spore-held`, the preferred one first
     keep_free_bytes: int  # no copy is made that leaves less
     last_parents: tuple[Path, ...] = ()  # a program lists these, so they are used only if the root has no room
+    run_tag: str = ""  # for a run's save: up to 16 hex digits that identify the run and its directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +97,9 @@ class VolumeLinks:
         return target.parts[-3:-1] == (HELD_FOLDER, self._owner)
 
     @contextmanager
-    def new_file(self, parent: Path) -> Iterator[HeldFile | None]:
+    def new_file(self, parent: Path, run_tag: str) -> Iterator[HeldFile | None]:
         """Yield a name below `parent`, or None if spore cannot write there. Call `keep`, or the file is deleted."""
-        path = parent / HELD_FOLDER / self._owner / os.urandom(16).hex()
+        path = parent / HELD_FOLDER / self._owner / f"{run_tag}{os.urandom(16).hex()}"[:32]
         with ExitStack() as stack:
             stack.callback(self._discard_unless_kept, path)
             held = None
@@ -110,6 +113,13 @@ class VolumeLinks:
         os.fsync(held.folder_fd)
         with self._lock:
             self._new.discard(held.path)
+
+    def release_predecessors(self, parent: Path, run_tag: str, saved_ns: int) -> None:
+        """Delete the saves of a run that other nodes held, if they were gone before its save at `saved_ns`."""
+        for folder in _owners_in(parent / HELD_FOLDER):
+            with suppress(OSError):
+                if folder.name != self._owner and folder.lstat().st_mtime + REPLACED_SECONDS < saved_ns / 1e9:
+                    self._delete(folder, [name for name in _names_in(folder) if name.startswith(run_tag)])
 
     def _discard_unless_kept(self, path: Path) -> None:
         with self._lock:

@@ -44,9 +44,10 @@ class Volume:
         self.top.mkdir(parents=True)
         self.file, self.held = self.top / "optimizer.pt", self.top.parent / HELD_FOLDER
         self.file.write_bytes(CONTENT)
+        self.run_tag = ""
 
     def accept(self, copy_max_bytes: int = 0, keep_free_bytes: int = NO_ROOM) -> Accepted:
-        volume = WatchedVolume((self.top.parent, self.top), keep_free_bytes)
+        volume = WatchedVolume((self.top.parent, self.top), keep_free_bytes, run_tag=self.run_tag)
         with self.file.open("rb") as file:
             stamp = signature_of(os.fstat(file.fileno()))
             outside = OutsideFile(file.fileno(), self.file, stamp, copy_max_bytes, volume)
@@ -164,6 +165,25 @@ def test_the_files_of_a_stopped_node_stay_while_there_is_space(
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free_bytes))
     volume.bench.blobstore.tidy_volumes([volume.top.parent])
     assert file.exists() == stays
+
+
+@pytest.mark.parametrize(
+    ("run_tag", "seconds", "stays"),
+    [("a" * 16, 100, False), ("a" * 16, 40, True), ("a" * 16, -100, True), ("b" * 16, 100, True), ("", 100, True)],
+    ids=["next save", "live node", "restored save", "another run", "no save"],
+)
+def test_a_stopped_pods_saves_go_when_its_run_saves_again(
+    tmp_path: Path, run_tag: str, seconds: int, stays: bool
+) -> None:
+    volume = Volume(tmp_path)
+    volume.run_tag = "a" * 16
+    volume.accept()
+    (own,) = volume.held.iterdir()
+    stopped = own.rename(volume.held / f"stopped-{'0' * 12}")
+    os.utime(stopped, (volume.file.stat().st_mtime - seconds,) * 2)
+    volume.run_tag = run_tag
+    assert volume.read(volume.place()) == CONTENT
+    assert stopped.exists() == stays
 
 
 def test_a_stalled_upload_does_not_keep_the_space_of_a_file_that_was_given_up(tmp_path: Path) -> None:
