@@ -70,6 +70,8 @@ class StreamRows:
         reasons = reasons_for(view, name, keep_last)
         rows: list[SnapshotRow] = []
         for index in snapshots_of(view, name):
+            if index.key not in reasons:  # the manifest's thread has just committed it
+                continue
             retention = kept_facts(reasons[index.key])
             described = self.snapshot(index)
             was_stored = described["durable"] or view.was_stored(index)
