@@ -135,7 +135,7 @@ class ShareHost(TypedDict):
     usable: bool  # every member can store shares
     in_one_piece: bool  # the policy for `name` needs one artifact
     free_bytes: int | None  # in the root; null without `name`
-    device: int | None  # of the root's file system, if that may hide a quota
+    device: int | None  # the root's device number, or null where no hidden quota is expected
 
 
 class SaveRow(TypedDict):
