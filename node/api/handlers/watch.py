@@ -114,9 +114,9 @@ class WatchHandler:
     def row(self, name: str, user: int) -> WatchRow:
         known, watch = snapshots_of(self.agent.core.streams, name), self.agent.watches.active.get(name)
         newest = (watch.writer.head if watch else None) or next(iter(known), None)
-        row: WatchRow = {  # type: ignore[typeddict-item]  # mypy asks for the optional "lineage"
+        row: WatchRow = {
             "name": name,
-            **self._rows.snapshot(newest),
+            **self._rows.snapshot(newest),  # type: ignore[typeddict-item]  # mypy asks for the optional "lineage"
             "snapshots": len(known),
             "watched": watch is not None,
             "pending": 0,
