@@ -132,6 +132,8 @@ def _snapshots(view: StreamView, run: str, writing: Collection[str]) -> Iterator
         reasons = reasons_for(view, stream)
         epochs = view.epochs(stream)
         for index in snapshots:
+            if index.key not in reasons:  # it was retired since the first read
+                continue
             obstacle = ""
             if index in needed:
                 obstacle = NEEDED
