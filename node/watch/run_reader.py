@@ -111,7 +111,7 @@ class RunReader(ChangeReader):
         return self._without_predecessors(removed)
 
     def _read_save(self, save: Save) -> None:
-        """Stage a save as one batch. The small files are read first, so that the next save has not changed them."""
+        """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
         gate = self._capture.save_gate
         self._require_listed(parent_of(save.paths[0]))
         try:
@@ -121,7 +121,7 @@ class RunReader(ChangeReader):
             self._keep_copies(save, interrupted.worth_keeping)
             raise
         batch = Batch([Captured(entry) for entry in save.folders], pending_as=save.paths)
-        for path in sorted(save.files, key=lambda path: save.files[path].st_size):
+        for path in sorted(save.files, key=lambda path: (not self._listing.get(path), save.files[path].st_size)):
             self._check_stop()
             failure = failure_of(partial(self._read_member, path, save.files[path], batch))
             if failure is None:

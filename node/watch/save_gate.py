@@ -18,7 +18,7 @@ from node.watch.checkpoints import is_usable_without_close
 from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred
 from node.watch.pacing import OPEN_SECONDS
 from node.watch.paths import name_of
-from node.watch.save_names import final_path, pattern_of, resembles_save
+from node.watch.save_names import final_path, resembles_save
 from node.watch.saves import Save, SaveFinder
 from node.watch.settings import Settings
 from node.watch.unclosed import PAUSE_SECONDS, Mark, UnclosedFiles
@@ -113,7 +113,7 @@ class SaveGate:
         """Raise Deferred until a running command has added no file to a save for `seconds`."""
         wait = self._wait_of(save)
         now = time.monotonic()
-        patterns = sorted(map(pattern_of, save.files))
+        patterns = save.patterns
         if wait.doubted_files != patterns:
             wait.doubted_files = patterns
             wait.doubted_since = now

@@ -8,6 +8,7 @@ from node.ingest.checkpoints.names import is_log, may_be_save, mentions_data, me
 from node.ingest.checkpoints.namesakes import MEDIA
 from node.ingest.growth import DOCUMENT_ENDINGS
 from node.watch.paths import name_of
+from protocol.steps import is_called_latest, is_setting
 
 _STATE_ENDINGS = (".chk", ".cpt", ".ckp", ".rst", ".restart", ".msgpack", ".eqx", ".distcp")
 _TEMPORARY = re.compile(
@@ -15,6 +16,8 @@ _TEMPORARY = re.compile(
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[0-9]+")
+_HALF = re.compile(r"(?<![a-z])(?:states?|opt|optim|optimizer|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
+_OCCASIONAL = re.compile(r"best|final|~", re.IGNORECASE)  # `~` marks a copy that spore has kept
 _POINTER = re.compile(r"last|latest|current|checkpoint|ckpt", re.IGNORECASE)
 
 
@@ -46,6 +49,18 @@ def resembles_save(path: str) -> bool:
     if is_report(path) or mentions_data(path):
         return False
     return path.endswith(_STATE_ENDINGS) or mentions_state(path)
+
+
+def names_a_half(path: str) -> bool:
+    """Whether a file is named like the state that accompanies a model's weights."""
+    return _HALF.search(name_of(path)) is not None
+
+
+def may_be_half(path: str) -> bool:
+    """Whether a file may belong to a save of numbered and overwritten files. `best.pt` and `last.pt` are whole."""
+    if _OCCASIONAL.search(name_of(path)) or mentions_data(path) or is_setting(path) or is_log(path):
+        return False
+    return names_a_half(path) or (resembles_save(path) and not is_called_latest(path))
 
 
 def resembles_pointer(path: str) -> bool:

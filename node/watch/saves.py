@@ -4,12 +4,14 @@ No format has to be known for this. A save is one of:
 
 - a new directory that is numbered like an earlier one, or is named like a save;
 - the files of one directory that have the same number in their names;
-- the files of one directory that are overwritten.
+- the files of one directory that are overwritten;
+- both of the last two, such as `model-4.pt` and `optimizer.pt`.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 import os
 import re
 from collections import Counter, defaultdict
@@ -18,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import islice
-from operator import and_
+from operator import and_, attrgetter
 from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, opened
@@ -26,7 +28,15 @@ from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint, mentions
 from node.ingest.checkpoints.namesakes import MEDIA
 from node.watch import content, file_sets
 from node.watch.paths import name_of, parent_of, with_parents
-from node.watch.save_names import final_path, is_report, numbers_in, pattern_of, resembles_save
+from node.watch.save_names import (
+    final_path,
+    is_report,
+    may_be_half,
+    names_a_half,
+    numbers_in,
+    pattern_of,
+    resembles_save,
+)
 from node.watch.scan import OUTDATED, FolderChanges
 from node.watch.unclosed import SIZE_RATIO_MIN
 from protocol.steps import step_of
@@ -55,6 +65,8 @@ class Save:
     is_new_directory: bool = False
     files: dict[str, os.stat_result] = field(default_factory=dict)
     folders: list[Entry] = field(default_factory=list)  # the new directory, and those in it
+    halves: tuple[Save, ...] = ()  # the overwritten files and the newest numbered ones, if it has both
+    missing_half: str = ""  # the pattern of a file in the half that has yet to be written
 
     @property
     def paths(self) -> list[str]:
@@ -64,7 +76,13 @@ class Save:
     @property
     def series(self) -> str:
         """The key that it shares with the saves before and after it."""
-        return pattern_of(min(self.paths)) if self.number or self.is_new_directory else self.folder
+        is_numbered = (self.number or self.is_new_directory) and not self.halves
+        return pattern_of(min(self.paths)) if is_numbered else self.folder
+
+    @property
+    def patterns(self) -> list[str]:
+        """The patterns of its files, without those of earlier steps that wait with it."""
+        return sorted(pattern_of(path) for half in self.halves or [self] for path in half.files)
 
     @property
     def last_written(self) -> str:
@@ -152,7 +170,66 @@ class SaveFinder:
             key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
             if key is not None:
                 saves.setdefault(key, Save(*key)).files[path] = status
+        by_folder = defaultdict(list)
+        for save in sorted(saves.values(), key=lambda save: (save.mtime, save.number)):
+            by_folder[save.folder].append(save)
+        for folder, beside in by_folder.items():
+            overwritten = saves.get((folder, ()), Save(folder))
+            numbered = [save for save in beside if save.number and any(map(may_be_half, save.files))]
+            if members := self._match_halves(overwritten, numbered):
+                whole = Save(folder, members[-1].number, halves=(overwritten, members[-1]))
+                for member in (*members, overwritten):
+                    whole.files |= saves.pop((folder, member.number)).files
+                saves[folder, ()] = whole
         return saves.values()
+
+    def _match_halves(self, overwritten: Save, numbered: list[Save]) -> list[Save]:
+        """Return the numbered saves that enter a snapshot only with the overwritten files, and note missing halves.
+
+        These include the steps that were not read in time, because their own state has been overwritten since.
+        """
+        states = [path for path in overwritten.files if self._is_overwritten_half(path)]
+        if not (states or numbered):
+            return []
+        state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
+        members = [save for save in numbered if save.mtime <= state_at]
+        later = numbered[len(members) :]
+        listed = self._listed_halves(numbered[0] if numbered else overwritten)
+        if listed is None:
+            return numbered if states else []
+        old_numbered, old_state = listed
+        state_delay_ns = old_state.mtime_ns - old_numbered.mtime_ns
+        is_state_ahead = bool(states) and state_delay_ns <= 0
+        if members and is_state_ahead:  # equal times do not show the order, so the distance decides
+            interval_seconds = (state_at - old_state.mtime_ns / 1e9) / len(members)
+            is_state_ahead = INTERVAL_FACTOR * (state_at - members[-1].mtime) > interval_seconds
+        if is_state_ahead and later:
+            members.append(later.pop(0))
+        elif is_state_ahead and not all(map(is_report, states)):  # a document may be rewritten at every step
+            overwritten.missing_half = pattern_of(old_numbered.path)
+        if later and state_delay_ns >= 0:
+            later[-1].missing_half = old_state.path
+        return members
+
+    def _is_overwritten_half(self, path: str) -> bool:
+        """Whether a file without a number may complete a numbered save. A new one may be an export instead."""
+        return may_be_half(path) and (names_a_half(path) or bool(self.predecessors(path)))
+
+    def _listed_halves(self, save: Save) -> tuple[Entry, Entry] | None:
+        """Return the last numbered and the last overwritten file beside a save, if they were written together."""
+        numbered: list[Entry] = []
+        overwritten: list[Entry] = []
+        for names in islice(self._names_by_pattern(save.folder).values(), FILES_MAX):
+            path = joined(save.folder, names[0])
+            if may_be_half(path):
+                is_numbered = _number_of(names[0]) and (save.number or path not in save.files)
+                (numbered if is_numbered else overwritten).extend(filter(self._may_be_saved, self.last_in_series(path)))
+        if not (numbered and overwritten):
+            return None
+        by_time = attrgetter("mtime_ns")
+        halves = (max(numbered, key=by_time), max(overwritten, key=by_time))
+        first, second = sorted(halves, key=by_time)
+        return halves if _is_near(second, first, save) else None
 
     def _key_of(self, path: str) -> tuple[str, tuple[int, ...]] | None:
         """Return the directory and the number that a file shares with the rest of its save, or None if it is alone."""
@@ -243,6 +320,8 @@ class SaveFinder:
 
     def missing_file(self, save: Save) -> str:
         """Return the pattern of a file that all recent saves have and this one lacks, or ""."""
+        if save.halves or save.missing_half:
+            return max(map(self.missing_file, save.halves), default=save.missing_half)
         if save.is_new_directory:
             recent = [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
         elif save.number == BEST:

@@ -19,7 +19,7 @@ from tests.support.pods import Pod, public_directory
 from tests.support.rented import Machine, token_of
 from tests.tools.built_bundle import built_bundle
 from tests.trainers import generated
-from tests.trainers.generated import LAST_WHOLE_STEP, STEPS, Program
+from tests.trainers.generated import LAST_WHOLE_STEP, MIXED_SEEDS, STEPS, Program
 
 EXIT_CODES = {"sigterm": 75, "sigkill": 137, "exception": 1}
 SITUATIONS = [
@@ -63,7 +63,7 @@ def has_step(fleet, name, seed, folder, step):
     loaded = program.load()
     assert step - 1 <= loaded <= step, program
     if pointed := program.pointed_step():
-        assert program.files(pointed)[0].exists(), program
+        assert program.own_files(pointed)[0].exists(), program
     return loaded == step and pointed == (step if program.has_pointer else 0)
 
 
@@ -76,7 +76,8 @@ def without_sidecars(names):
 
 
 @pytest.mark.parametrize(
-    "seed", [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.soak) for seed in range(140)]
+    "seed",
+    [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.soak) for seed in range(MIXED_SEEDS.stop)],
 )
 @pytest.mark.parametrize("host", ["usual", pytest.param("pod", marks=[pytest.mark.soak, pytest.mark.root])])
 def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new_machine, tmp_path, seed):

@@ -20,6 +20,7 @@ STEPS = 4
 LAST_WHOLE_STEP = 2
 FRAME_BYTES = 70_000
 HEADER_BYTES = 8
+MIXED_SEEDS = range(140, 168)  # their saves have a new numbered file and an overwritten one
 
 
 class Program:
@@ -35,6 +36,9 @@ class Program:
         self.deletes = choose(["never", "after", "after", "while saving"])
         self.side = choose(["", "loss.csv", "frames.dcd", "reopened.raw", "data/buffer.mmap", "games.db"])
         self.moment = choose(["between saves", "in a file", "in a file", "between files"])
+        if seed in MIXED_SEEDS:
+            self.name = choose(["model-{}", "weights_epoch_{}"])
+            self.layout = choose(["numbered first", "overwritten first"])
 
     def __repr__(self):
         return repr(vars(self))
@@ -45,8 +49,15 @@ class Program:
         name = self.name.format(step)
         if self.layout == "file":
             return [self.top / f"{name}{self.suffix}"]
+        if self.layout.endswith("first"):
+            files = [self.top / f"{name}{self.suffix}", self.top / f"train_state{self.suffix}"]
+            return files if self.layout == "numbered first" else files[::-1]
         separator = "/" if self.layout == "directory" else "_"
         return [self.top / f"{name}{separator}{part}{self.suffix}" for part in ("model", "optimizer")]
+
+    def own_files(self, step):
+        """Return the numbered files of a save, or all its files if it has none."""
+        return [path for path in self.files(step) if path not in self.files(0)] or self.files(step)
 
     def content(self, step):
         content = random.Random(step).randbytes(50_000)
@@ -71,7 +82,7 @@ class Program:
         self.delete_previous(step, "after")
 
     def delete_previous(self, step, when):
-        previous = self.files(step - 1)
+        previous = self.own_files(step - 1)
         if when != self.deletes or previous == self.files(step) or step == 1:
             return
         for path in previous:
@@ -83,7 +94,7 @@ class Program:
         """Return the step of the newest save. It must be whole, and the side file must reach it."""
         for step in range(STEPS, 0, -1):
             files = self.files(step)
-            if any(path.exists() for path in files):
+            if any(path.exists() for path in self.own_files(step)):
                 contents = {path.read_bytes() for path in files}
                 whole = [each for each in range(1, STEPS + 1) if contents == {self.content(each)}]
                 assert whole, f"{files} are not one whole save"
