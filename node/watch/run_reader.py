@@ -26,7 +26,7 @@ from node.watch.save_names import is_report, numbers_in, pattern_of, resembles_p
 from node.watch.saves import Save, SaveFinder
 from node.watch.scan import Changes, FolderChanges
 from node.watch.staging import Batch
-from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
+from node.watch.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
 from protocol.errors import Code
 from storage.snapshots.listing import joined
 
@@ -193,23 +193,26 @@ class RunReader(ChangeReader):
         patterns = set(map(pattern_of, pending))
         folders = {parent_of(path) for path in pending if resembles_save(path)}
         finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
-        pointer_folders = {parent_of(path) for path in self._update.pending if self._is_changing_pointer(path)}
+        pointed_until_ns = self._changing_pointers()
         applied = []
         for path in removed:
             may_be_needed = pattern_of(path) in patterns or (parent_of(path) in folders and resembles_save(path))
             newest = finder.last_in_series(path)[:1] if may_be_needed else []
-            if parent_of(path) in pointer_folders and numbers_in(name_of(path)):
-                newest = finder.last_in_series(path)[:2]  # the listed pointer may name the save before the newest
-            if path not in [entry.path for entry in newest] or path.endswith(NEVER_FINISHED):
+            entry = self._listing.get(path) if numbers_in(name_of(path)) else None
+            may_be_named = entry is not None and entry.mtime_ns < pointed_until_ns.get(parent_of(path), 0)
+            is_needed = may_be_named or (newest and newest[0].path == path)
+            if not is_needed or path.endswith(NEVER_FINISHED):
                 applied.append(path)
         return applied
 
-    def _is_changing_pointer(self, path: str) -> bool:
-        """Whether a pending file is like `latest`, and stays listed with its earlier text for a moment."""
-        if self._update.pending[path] is not CHANGING or not resembles_pointer(path):
-            return False
-        entry = self._listing.get(path)
-        return entry is not None and entry.type != "d" and entry.size <= POINTER_BYTES_MAX
+    def _changing_pointers(self) -> dict[str, float]:
+        """Return, by directory, the time of the last save that the listed text of a pending `latest` may name."""
+        until_ns = {}
+        for path, why in self._update.pending.items():
+            entry = self._listing.get(path) if why is CHANGING and resembles_pointer(path) else None
+            if entry is not None and entry.type != "d" and entry.size <= POINTER_BYTES_MAX:
+                until_ns[parent_of(path)] = entry.mtime_ns + PAUSE_SECONDS * 1e9
+        return until_ns
 
     def finish(self) -> None:
         """After a save, read the open logs, databases and continuous files, whether or not they are due."""

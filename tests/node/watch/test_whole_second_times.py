@@ -71,3 +71,15 @@ def test_a_deleted_save_stays_while_the_pointer_to_its_successor_waits(run, monk
     assert run.files() == {"latest": b"1", "state-1.chk": OLD, "state-2.chk": NEW}
     run.update(ended=True)
     assert run.files() == {"latest": b"2", "state-2.chk": NEW}
+
+
+def test_a_deleted_save_stays_while_its_pointer_is_several_saves_behind(run, monkeypatch):
+    monkeypatch.setattr(save_gate, "COARSE_TICK_NS", HOUR_NS)
+    write_at(run.top / "latest", b"1", 1000)
+    run.saved_earlier("state-1.chk")
+    for step in (2, 3):
+        write_at(run.top / f"state-{step}.chk", NEW, step * 1000)
+        write(run.top / "latest", b"%d" % step)
+        (run.top / f"state-{step - 1}.chk").unlink()
+        run.update()
+    assert run.files() == {"latest": b"1", "state-1.chk": OLD, "state-3.chk": NEW}
