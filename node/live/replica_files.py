@@ -423,10 +423,11 @@ class ReplicaFiles:
         if blob is None:
             return
         with closing(blob):
+            segment = Segment(blob)  # first, so that a directory's pack is rejected before a temp file imports numpy
             if first_file is None:
                 first_file = self._new_temp_file()
                 self._first_files[stream] = first_file
-            first_file.add(digest, Segment(blob))
+            first_file.add(digest, segment)
 
     def discard_first_file(self, stream: str) -> None:
         """Delete the temp file of `extend_first_file`, once no other thread is working on the stream."""

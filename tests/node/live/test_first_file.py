@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -174,3 +175,13 @@ def test_the_file_waits_for_a_deleted_whole_version_to_leave_its_path(holder: Ho
     holder.refresh()
     assert holder.replicas.files.notes[STREAM].path == (f"peers/{STREAM}" if stays else "peers/beta/games/live.db")
     assert holder.path.read_bytes() == (b"the whole version" if stays else holder.copy.content())
+
+
+def test_a_part_that_is_no_segment_starts_no_file(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The packs of a directory look like segments until its index arrives."""
+    part = holder.snapshot()[0]
+    holder.copy.store.blobs[part.digest] = bytes(part.size)
+    temp_file = Mock(wraps=holder.store.temp_file)
+    monkeypatch.setattr(holder.store, "temp_file", temp_file)
+    holder.receive(part)
+    temp_file.assert_not_called()
