@@ -66,6 +66,7 @@ from protocol.events import Arrived
 from protocol.log_events import LogEvent
 from protocol.values import ChunkRange, Digest, NodeId
 from storage.blobstore.blobs import Blob, PartialBlob
+from storage.blobstore.direct_writes import chunk_buffer
 from storage.errors import StoreError
 
 CONNECTIONS_MAX = 128  # each has a thread and a 1 MiB send buffer; the core admits 64 uploads at once
@@ -377,7 +378,7 @@ class _Connection:
 
     def _chunk_buffer(self) -> memoryview:
         if not self._buffer:
-            self._buffer = memoryview(bytearray(CHUNK_BYTES))
+            self._buffer = chunk_buffer()
         return self._buffer
 
     def _pace(self, head: Head, digest: Digest) -> Callable[[int], int]:

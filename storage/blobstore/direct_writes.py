@@ -6,6 +6,7 @@ and does not evict a trainer's cached data. The file is still synced as usual. o
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import mmap
 import os
@@ -21,11 +22,32 @@ from storage.files import Bytes, FileLayer, file_system_of
 # copy-on-write file systems gain nothing.
 SUITED = frozenset({0xEF53, 0x58465342})
 DESCRIPTORS_SHARE = 0.25  # above this share of the descriptor limit, the rest is left for essential files
+HUGE_PAGE_BYTES = 2 * CHUNK_BYTES  # on x86-64, and on ARM with pages of 4 KiB
+
+_unused_halves: list[memoryview] = []  # of huge pages; `append` and `pop` are atomic
 
 
 def chunk_buffer() -> memoryview:
-    """Return a page-aligned buffer for one chunk. It is shared memory, so a fork does not copy it."""
-    return memoryview(mmap.mmap(-1, CHUNK_BYTES))
+    """Return a new page-aligned buffer for one chunk, which is half of a huge page if the kernel has one.
+
+    A direct write is then one segment for the disk instead of 256, and filling the buffer takes one page fault.
+    """
+    with suppress(IndexError):
+        return _unused_halves.pop()
+    page = _huge_page()
+    _unused_halves.append(page[CHUNK_BYTES:])
+    return page[:CHUNK_BYTES]
+
+
+def _huge_page() -> memoryview:
+    """Map twice the size and return the aligned part, because older kernels do not align a mapping themselves."""
+    memory = mmap.mmap(-1, 2 * HUGE_PAGE_BYTES, mmap.MAP_PRIVATE)
+    with suppress(OSError, AttributeError):  # ordinary pages work too
+        memory.madvise(mmap.MADV_DONTFORK)  # open(2) requires this of private memory for O_DIRECT
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    start = -address % HUGE_PAGE_BYTES
+    return memoryview(memory)[start : start + HUGE_PAGE_BYTES]
 
 
 def _is_spare(fd: int) -> bool:

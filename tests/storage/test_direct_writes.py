@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import mmap
 import os
 import resource
 import threading
@@ -244,3 +246,12 @@ def test_only_synced_older_chunks_of_a_spare_replica_leave_the_cache(
     write(partial, 3, 2, 0, 1, 4)
     assert [call.args[1:] for call in dropped.call_args_list] == [(2 * CHUNK_BYTES, 2 * CHUNK_BYTES)] * spare
     assert published(bench, partial) == CONTENT
+
+
+@pytest.mark.parametrize("advice", [mmap.MADV_HUGEPAGE, -1], ids=["huge pages", "refused"])
+def test_chunk_buffers_are_separate_halves_of_huge_pages(monkeypatch: pytest.MonkeyPatch, advice: int) -> None:
+    monkeypatch.setattr(mmap, "MADV_HUGEPAGE", advice)
+    buffers = [aligned(chunk) for chunk in CHUNKS]
+    addresses = [ctypes.addressof(ctypes.c_char.from_buffer(buffer)) for buffer in buffers]
+    assert {address % CHUNK_BYTES for address in addresses} == {0}
+    assert b"".join(buffers) == CONTENT
