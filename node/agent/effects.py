@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -22,9 +23,11 @@ from node.live.replicas import Replicas
 from protocol import effects as f
 from protocol import events as e
 from protocol.collector.admission import dropped_numbers
+from protocol.collector.snapshots import Retired
 from protocol.effects import Report
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
+from protocol.names import is_composite
 from protocol.values import Batch, Digest, NodeId, Place, Rows
 from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 
 PAGES_WAITING_MAX = 4_096  # fingerprint pages of 16 kB, eight million rows; dropped pages are compared later
 RECORD_SECONDS_MAX = 1.0  # that a commit waits for the trash
+UNLINKED_TOGETHER_MAX = 64  # parts; more would occupy one disk thread for long
 REST_SECONDS_MAX = 0.5  # between two pages of a scan; a page takes about 10 ms
 REASON_CHARS_MAX = 400  # of an error sent to a peer; the wire format bounds the length
 
@@ -50,6 +54,7 @@ class EffectExecutor:
         self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the blob store's number
         self._reservation = 0
         self._recording: set[asyncio.Task[None]] = set()  # each writes retired snapshots to the trash
+        self._unlinks: deque[f.Unlink] = deque()  # of retired parts; each has a task that has not begun
         self._streaming: set[NodeId] = set()
         self._lookup_thread = ThreadPoolExecutor(1, thread_name_prefix="retiring")  # the others may hang on the root
         self._pages_waiting = 0
@@ -105,7 +110,7 @@ class EffectExecutor:
             case f.Publish():
                 self.context.spawn(self._publish(effect))
             case f.Unlink():
-                self.context.unlinking.add(self.context.spawn(self._unlink(effect)))
+                self._start_unlink(effect)
             case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index() | f.ListPrivate():
                 shared_root.perform(self.context, effect)
             case f.CheckHeld():
@@ -203,11 +208,14 @@ class EffectExecutor:
         """Record snapshots in the trash before these batches drop their rows. A hung root delays one commit briefly."""
         trash = self.context.blobstore.trash
         catalog = self.context.manifest.thread_catalog
-        snapshots = []
-        for epoch, numbers in dropped_numbers(batches).items():
-            snapshots += await self.context.loop.run_in_executor(
-                self._lookup_thread, trash.admission.retiring, catalog, epoch, numbers
-            )
+        dropped = dropped_numbers(batches)
+        if not dropped:
+            return
+
+        def look_up() -> list[Retired]:
+            return [each for epoch in dropped for each in trash.admission.retiring(catalog, epoch, dropped[epoch])]
+
+        snapshots = await self.context.loop.run_in_executor(self._lookup_thread, look_up)
         if not snapshots:
             return
         task = asyncio.create_task(self.context.in_thread(trash.record, snapshots))
@@ -215,6 +223,26 @@ class EffectExecutor:
         self._recording.add(task)
         if len(self._recording) == 1:
             await asyncio.wait([task], timeout=RECORD_SECONDS_MAX)
+
+    def _start_unlink(self, effect: f.Unlink) -> None:
+        """Join the parts that one commit has dropped, so that they share the thread switches and directory syncs."""
+        context = self.context
+        if effect.why or not effect.trash or not is_composite(effect.trash[0].name):
+            context.unlinking.add(context.spawn(self._unlink(effect)))
+        elif self._unlinks and len(self._unlinks[-1].trash) < UNLINKED_TOGETHER_MAX:
+            last = self._unlinks[-1]
+            self._unlinks[-1] = f.Unlink(
+                last.places + effect.places,
+                last.trash + effect.trash,
+                last.replicas + effect.replicas,
+                borrowed=last.borrowed + effect.borrowed,
+            )
+        else:
+            self._unlinks.append(effect)
+            context.unlinking.add(context.spawn(self._unlink_joined()))
+
+    async def _unlink_joined(self) -> None:
+        await self._unlink(self._unlinks.popleft())
 
     async def _unlink(self, effect: f.Unlink) -> None:
         if self._recording:
@@ -228,6 +256,8 @@ class EffectExecutor:
         if effect.why:
             await self.context.in_thread(self.context.blobstore.revalidator.stop_readers, places)
         named = [place for place in places if effect.why or not place.private]
+        if not named:
+            return
         for place in await self.context.in_thread(self.context.blobstore.missing, named):
             self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
 

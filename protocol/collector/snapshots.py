@@ -79,9 +79,10 @@ def attempt_of(index: Record) -> str:
 
 
 def state_of(index: Record) -> str:
-    """Return a text that is equal for the snapshots of one period that differ only in logs or live pages, or ""."""
+    """Return a text that is equal for the snapshots of one period that differ only in logs, output or pages, or ""."""
     stated = dict(index.meta)
-    if "change" not in stated and "pages" not in stated:
+    is_output = stated.keys() >= {"began", "end", "kept"}  # see `protocol.streams.output.Facts`
+    if "change" not in stated and "pages" not in stated and not is_output:
         return ""
     period = stamp_ms(index.hlc) // THINNING_PERIOD_MS
     return f"{epoch_of(index.name)} {period} {stated.get('save')} {stated.get('change')} {stated.get('checkpoint')}"

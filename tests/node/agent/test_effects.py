@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from node.agent.agent import Agent
 from node.agent.effects import EffectExecutor
-from protocol.effects import ComparePrints
+from protocol.effects import ComparePrints, Unlink
 from protocol.messages import Message, Prints
 from protocol.values import NodeId, Rows
 from tests.support.cores import record
@@ -81,3 +81,28 @@ def test_pages_of_a_disconnected_peer_are_not_compared() -> None:
         assert peers.compared == [0]
 
     asyncio.run(body())
+
+
+def test_the_parts_that_one_commit_drops_are_unlinked_together() -> None:
+    parts = [record(f"spore-part/watch/run/{0:016x}/{number:08x}", 1) for number in range(100)]
+    calls: list[list[object]] = []
+
+    def unlink(places: object, dropped: list[Any], borrowed: object) -> tuple[str, ...]:
+        calls.append([each.record for each in dropped])
+        return ()
+
+    async def body() -> None:
+        agent = SimpleNamespace(
+            manifest=SimpleNamespace(versions=lambda name: ()),
+            blobstore=SimpleNamespace(unlink=unlink),
+            in_thread=asyncio.to_thread,
+            spawn=asyncio.ensure_future,
+            unlinking=set(),
+        )
+        executor = EffectExecutor(cast(Agent, agent))
+        for part in parts:
+            executor.perform(Unlink((), (part,)))
+        await asyncio.gather(*agent.unlinking)
+
+    asyncio.run(body())
+    assert sorted(calls, key=len) == [parts[64:], parts[:64]]
