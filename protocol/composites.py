@@ -74,6 +74,7 @@ def count_artifacts(records: Iterable[Record]) -> int:
     return len({called(record.name) if is_composite(record.name) else record.key for record in records})
 
 
+@lru_cache(maxsize=4096)
 def position_of(name: str) -> Position:
     """Return the position in the name of a part or an index."""
     _, epoch, number = name.rsplit("/", 2)
@@ -193,6 +194,7 @@ class Retirement:
         return tuple(sorted(fields.items()))
 
 
+@lru_cache(maxsize=1024)  # every check of a part reads its retirement
 def retirement_of(record: Record | None) -> Retirement | None:
     """Parse a retirement record. A missing or malformed one retires nothing."""
     if record is None or record.state is not State.LIVE:

@@ -52,11 +52,13 @@ def is_folder_path(path: str) -> bool:
     return path.endswith("/")
 
 
+@lru_cache(maxsize=4096)  # the pattern takes longer than most callers do otherwise
 def is_composite(name: str) -> bool:
     """Whether this is the record name of a part or an index of a stream."""
     return name.startswith("spore-") and COMPOSITE_NAME.fullmatch(name) is not None
 
 
+@lru_cache(maxsize=4096)
 def called(name: str) -> str:
     """Return the name that users see, `<kind>/<path>`, for a file, a directory, or a part or an index of a stream."""
     if not name.startswith("spore-"):

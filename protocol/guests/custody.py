@@ -24,6 +24,7 @@ from protocol.retention import deleting
 from protocol.scope import Access
 from protocol.shares.records import is_shared
 from protocol.streams import holding, pruning
+from protocol.streams.output import is_output
 from protocol.streams.trash import Deletion, deleted_stream, top_of
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Record, Rows
@@ -94,7 +95,7 @@ class Custody:
 
     def on_upload(self, access: Access, record: Record) -> None:
         """Protect the last snapshot of a member or another token when a guest adds one to its run."""
-        if not is_index(record.name) or record.kind != WATCH_KIND:
+        if not is_index(record.name) or record.kind != WATCH_KIND or is_output(record.name):
             return
         stream = called(record.name)
         known = deleting.indexes_below(self.view, top_of(stream))
@@ -132,9 +133,10 @@ class Custody:
         for token in self._tokens.values():
             due = [each for each in token.postponed.values() if each.due_ms <= now_ms]
             for each in sorted(due, key=lambda each: each.record.name):  # holds sort before retirements
-                is_young = now_ms - each.since_ms < RETRY_MS
-                each.due_ms = now_ms + (SETTLE_MS if is_young else RETRY_MS)
-                is_over = self.ctx.knows_record(each.record) or now_ms - each.since_ms > POSTPONED_MS_MAX
+                age_ms = now_ms - each.since_ms
+                is_urgent = age_ms < RETRY_MS and now_ms < max(token.over_quota_until_ms, token.holders_full_until_ms)
+                each.due_ms = now_ms + (SETTLE_MS if is_urgent else min(RETRY_MS, max(SETTLE_MS, 2 * age_ms)))
+                is_over = self.ctx.knows_record(each.record) or age_ms > POSTPONED_MS_MAX
                 if is_over or self._decide(each.access, each.record, is_settled=True):
                     del token.postponed[each.record.name]
 

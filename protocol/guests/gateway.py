@@ -360,8 +360,10 @@ class Gateway:
     def on_rows_committed(self, rows: Rows) -> None:
         for record in rows.records if self.members.guests else ():
             self.quotas.on_record(record)
+        if self.sessions:  # no guest may read a dropped record's holdings, so `screen` need not try each
+            rows = replace(rows, holdings=tuple([h for h in rows.holdings if self.ctx.catalog.sharers(h.digest)]))
         for guest in self.sessions.values():
-            if guest.follows:
+            if guest.follows and rows:
                 readable = self._access(guest).readable(rows.records)
                 self._send(guest, self._with_holdings(replace(rows, records=readable)))
 

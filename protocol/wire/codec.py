@@ -8,6 +8,7 @@ Data that must pass through older nodes goes into a record's `meta`, which every
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import cast
 
 import msgpack
@@ -379,6 +380,7 @@ def record_of(row: m.TableRow) -> Record:
     return Record(name, hlc, origin, digest, blake3, size, mode, STATES[state], scope, _meta(meta) if meta else ())
 
 
+@lru_cache(maxsize=1024)  # the rules for a stream read its recent records again and again
 def _meta(frame: bytes) -> tuple[tuple[str, str | int], ...]:
     fields = unpack_value(frame)
     assert isinstance(fields, list), "a meta was checked before it was packed"
