@@ -183,6 +183,7 @@ class Agent(AgentContext):
     def _on_committed(self, batches: list[Batch]) -> None:
         self.external.buckets.on_committed(batches)
         self.run_monitor.index.on_committed(batches)
+        self.run_monitor.on_committed(batches)
 
     def _on_many_records(self) -> None:
         self.external.buckets.on_many_records()

@@ -77,6 +77,7 @@ class PreemptionMonitor:
     def _go_in(self, seconds: float | None) -> None:
         """Schedule the shutdown flush in `seconds`, replacing an earlier schedule. None cancels it."""
         self._agent.runs.preempted = seconds is not None
+        self._agent.runs.announce_news()
         if self._going is not None:
             self._going.cancel()
         self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go_when_due)

@@ -4,21 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from node.agent import procedures
 from node.agent.run_alerts import alerts_about
 from node.agent.run_index import RunIndex
 from node.ipc.errors import ApiError
+from protocol.composites import is_index
 from protocol.errors import Code, Reason
+from protocol.holds import HELD
+from protocol.names import called
+from protocol.retention.watch_retention import content_of
 from protocol.run_states import INTERRUPTED, RUNNING, UNSAFE
 from protocol.runs.health import RunHealth, health_of, undeleted_reports
 from protocol.runs.progress import IsDurable, Progress, progress_of
 from protocol.runs.reports import Report
 from protocol.runs.tracking import Tracker
-from protocol.values import text_in
+from protocol.scope import stream_of
+from protocol.shares.records import is_shared
+from protocol.streams.lease_record import CLAIMS
+from protocol.streams.output import is_output
+from protocol.values import Batch, Record, text_in
 
 if TYPE_CHECKING:
     from node.agent.run_obstacles import Obstacles
@@ -26,6 +35,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 POLL_SECONDS = 1.0
+QUIET_SECONDS = 10.0  # between observations of a protected run that only prints and logs
 TIME_SHARE = 50  # observing runs, and listing them, each take at most 1/50 of the event loop's time
 LIMITED_POLLS = 2  # in a row, before a limit counts as the bottleneck
 
@@ -39,6 +49,8 @@ class _Followed:
     limited_polls: int = 0
     alerts: dict[str, str] | None = None  # until the first observation
     advice: str = ""
+    quiet_until: float = 0.0  # monotonic
+    contents: dict[str, Hashable] = field(default_factory=dict)  # of the last snapshot of each directory
 
 
 class RunMonitor:
@@ -92,6 +104,26 @@ class RunMonitor:
         followed = self._followed.get(run)
         return (followed.alerts, followed.advice) if followed is not None else (None, "")
 
+    def on_committed(self, batches: Sequence[Batch]) -> None:
+        """Wake the writers for a claim, and end a run's quiet period for anything but its output and logs."""
+        for batch in batches:
+            for record in batch.rows.records:
+                if record.name.startswith(CLAIMS):
+                    self._runs.announce_news()
+                elif self._followed and not is_output(record.name):
+                    self._note_record(record)
+
+    def _note_record(self, record: Record) -> None:
+        stream = stream_of(record.name) or called(record.name)
+        followed = self._followed.get(stream.partition("/")[2].partition("/")[0])
+        if followed is None:
+            return
+        if is_shared(record) or record.name.startswith(HELD):
+            followed.quiet_until = 0.0
+        elif is_index(record.name) and followed.contents.get(stream) != (content := content_of(record)):
+            followed.contents[stream] = content
+            followed.quiet_until = 0.0
+
     async def follow(self) -> None:
         for run in self.index.active():
             self._recover(run)
@@ -124,6 +156,9 @@ class RunMonitor:
         self._follow_lease(followed)
         if not self._has_lease(followed.tracker):
             return False  # later saves are another attempt's
+        now = time.monotonic()
+        if now < followed.quiet_until:
+            return False
         progress, why = self._observe(followed)
         has_unsent_save = progress.current != progress.durable
         is_limited = has_unsent_save and why.code is Code.RATE_LIMITED
@@ -134,6 +169,8 @@ class RunMonitor:
             followed.alerts = alerts_about(health, followed.alerts or {}, self._context.now_ms())
             if alert := self._obstacles.space_alert(health.name):
                 followed.alerts["gave_up"] = alert
+        if not (has_unsent_save or followed.tracker.is_behind or followed.alerts):
+            followed.quiet_until = now + QUIET_SECONDS
         return has_unsent_save and why.code is Code.IN_PROGRESS
 
     def _follow_lease(self, followed: _Followed) -> None:

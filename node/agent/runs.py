@@ -57,6 +57,7 @@ class RunLeases:
         self._context = context
         self._timer = procedures.AgentTimer(context)
         self._expiries: dict[str, asyncio.TimerHandle] = {}  # by the name of each run that is live here
+        self._news = asyncio.Event()
         self._stopping: set[str] = set()  # the live runs whose command was asked to stop
         self._notes: dict[str, tuple[str, str]] = {}  # the token and latest note of each seat that is live here
         self._ending: set[str] = set()  # the runs whose end is being written
@@ -144,6 +145,16 @@ class RunLeases:
         if lease is not None and ours and run not in self._ending and text_in(lease.meta, "note") != note:
             self._notes[run] = token, note
             await self._write(run, token, RUNNING)
+
+    async def await_news(self, until: float) -> None:
+        """Wait until a monotonic time, or until a claim or a preemption notice may have arrived."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until):
+                await self._news.wait()
+
+    def announce_news(self) -> None:
+        self._news.set()
+        self._news.clear()
 
     def is_claimed(self, run: str) -> bool:
         return tenure.is_claimed(self._view, run)

@@ -52,7 +52,7 @@ def log_retired(context: AgentContext, stream: str, rule: str, index: Record) ->
 
 
 class RetiredCounts:
-    """Counts a live file's retired snapshots by rule, and logs the counts at most once an hour."""
+    """Counts a stream's retired snapshots by rule, and logs the counts at most once an hour."""
 
     def __init__(self, context: AgentContext, stream: str) -> None:
         self._context, self._stream = context, stream

@@ -13,10 +13,13 @@ from node.streams.registry import Streams
 from node.streams.writer import StreamError, ask_all
 from protocol.streams import output
 from protocol.streams.output import Facts, SegmentShape
-from protocol.streams.writer import MissingPartsError
+from protocol.streams.writer import MODE, MissingPartsError
 from protocol.values import Digest, Record
 from storage.blobstore.ingest import Accepted
+from storage.errors import StoreError
 from storage.segments.text import TextSegment, encode
+
+PRUNED_TOGETHER = 14  # the segments of two merges; a pruning costs every node three commits
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,7 @@ class OutputSession:
         self.facts = Facts(secrets.token_hex(8), attempt, began_ms, 0, 0, str(user))
         self._writer = streams.open(stream)
         self._stored: list[_Stored] = []
+        self._merged_count = 0  # the segments that were merged since the last pruning
         self._unfinished = ""
 
     @property
@@ -53,8 +57,10 @@ class OutputSession:
             await self._commit(text, unfinished, absorbed, level)
         except MissingPartsError:  # another node has retired them, as after `spore rm`
             await self._commit(text, unfinished, len(self._stored), 0)
-        with suppress(StreamError):  # the text is stored, and the next merge prunes again
-            if absorbed or len(text) >= output.FINAL_BYTES // output.FAN_IN:
+        with suppress(StreamError):  # the text is stored, and a later merge prunes again
+            self._merged_count += absorbed
+            if self._merged_count >= PRUNED_TOGETHER or len(text) >= output.FINAL_BYTES // output.FAN_IN:
+                self._merged_count = 0
                 await self._writer.prune(_newest)
             if is_first or is_last:
                 view = self._context.core.streams
@@ -75,7 +81,13 @@ class OutputSession:
         self.facts = facts
 
     def _accept(self, segment: TextSegment) -> Accepted:
-        return self._context.blobstore.accept_bytes(encode(segment, secrets.token_hex(8)))
+        """Store a segment. A file is announced with its record, whereas one from the WAL costs each node a commit."""
+        context = self._context
+        content = encode(segment, secrets.token_hex(8))
+        if not context.core.ctx.excluded:
+            with suppress(StoreError):  # the WAL may still work
+                return context.blobstore.accept_as_file(content, MODE)
+        return context.blobstore.accept_bytes(content)
 
     async def close(self) -> None:
         with suppress(StreamError):  # the disk takes no writes; the next session ends this epoch

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from node.runtime.context import AgentContext
+from node.streams.history import RetiredCounts
 from node.streams.writer import ask_all
 from protocol.effects import Report
 from protocol.events import Declare
@@ -34,11 +35,16 @@ async def decide(context: AgentContext, stream: str, events: Sequence[Declare]) 
 
 
 async def retire(
-    context: AgentContext, stream: str, events: Sequence[Declare], rule: str, skipped: Collection[Record] = ()
+    context: AgentContext,
+    stream: str,
+    events: Sequence[Declare],
+    rule: str,
+    skipped: Collection[Record] = (),
+    counts: RetiredCounts | None = None,
 ) -> None:
     """Post a watched directory's retirements. Snapshots that differ only in logs from a kept one are debug events.
 
-    Raises StreamError.
+    With `counts`, so are the snapshots without a checkpoint, which are counted there. Raises StreamError.
     """
     if not events:
         return
@@ -51,6 +57,9 @@ async def retire(
         message = f"retired snapshot {_described(index)} of {stream}: {SKIPPED if index in skipped else rule}"
         if content_of(index) in contents:
             context.report(Report("debug", "snapshot_retired", message))
+        elif counts is not None and not Summary.of(index).checkpoint:
+            context.report(Report("debug", "snapshot_retired", message))
+            counts.add("that no rule keeps")
         else:
             context.report(Report("info", "snapshot_retired", message))
 

@@ -139,7 +139,7 @@ class Progress:
             return Cause.NOT_RESUMED
         fall = self._fall()
         has_other_mount = self._changes.replaced or self._listing.remounted
-        if has_other_mount and self._has_edits() and fall is not Cause.STEP_FELL:
+        if has_other_mount and self.has_edits() and fall is not Cause.STEP_FELL:
             return Cause.MOUNT_CHANGED
         return fall
 
@@ -167,7 +167,7 @@ class Progress:
         self._changes.is_renumbered = not keeps_older and descent.includes(newest) and previous not in peers
         return Cause.NEWEST_DELETED if keeps_older or self._has_diverged else None
 
-    def _has_edits(self) -> bool:
+    def has_edits(self) -> bool:
         """Whether a file other than a log was added, changed or removed. That is assumed if too many were to tell."""
         rewritten = self._listing.rewritten
         return len(rewritten) >= REWRITTEN_MAX or not all(map(is_log, rewritten))
@@ -184,7 +184,7 @@ class Progress:
         if self._changes.saved:
             save = max(before.save, self._highest_numbers.save) + 1
         change = before.change or 1
-        if self._has_edits():
+        if self.has_edits():
             change = max(before.change, self._highest_numbers.change) + 1
         step = step_of(newest or "")
         step_count = len(set(map(step_of, checkpoints)))

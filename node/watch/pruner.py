@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from node.runtime.context import AgentContext
 from node.streams import retiring
+from node.streams.history import RetiredCounts
 from node.streams.writer import StreamWriter, ask_all
 from node.watch.registry import Registration
 from protocol.effects import Report
@@ -32,6 +33,7 @@ class Pruner:
         self._view = context.core.streams
         self._stream = writer.stream
         self._pacing = making_space.Pacing()
+        self._retired = RetiredCounts(context, writer.stream)
         self.alert = ""  # set while history that must stay keeps the newest save from its copies
 
     def _history(self) -> list[Record]:
@@ -53,7 +55,7 @@ class Pruner:
         suspects = [Suspect(history, cause)] if cause else []
         await retiring.decide(self._context, self._stream, self.policy(history, suspects).decisions())
 
-    async def prune(self) -> None:
+    async def prune(self, is_last: bool = False) -> None:
         """Retire the snapshots that no retention rule keeps. The protections that are due are recorded first.
 
         This covers the writer's own history, then the branches that other writers have abandoned, and finally the
@@ -69,7 +71,8 @@ class Pruner:
             await retiring.decide(context, stream, protections)
             policy = self.policy(history)
         events = self._writer.state.prune(policy)
-        await retiring.retire(context, stream, events, retiring.NO_RULE, self._writer.state.skipped)
+        await retiring.retire(context, stream, events, retiring.NO_RULE, self._writer.state.skipped, self._retired)
+        self._retired.log(is_last)
         if abandoned:
             surplus = upkeep.surplus_among(view, history[0], abandoned, policy(history))
             events = pruning.retire_snapshots(view, stream, surplus, self._writer.state.acknowledged(history[0]))

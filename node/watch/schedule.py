@@ -14,6 +14,7 @@ BLIND_SECONDS = 2.0  # between full scans without reliable events
 IDLE_FACTOR = 20  # scans that no event asked for take at most a twentieth of the time
 PRUNE_SECONDS_MIN = 0.5  # between prunings while the newest snapshot lacks its copies
 PRUNE_SECONDS_MAX = 15.0
+LOGS_PRUNE_SECONDS = 28.0  # snapshots that only extend logs take little space, so several are retired together
 
 
 @dataclass(slots=True)
@@ -58,7 +59,7 @@ class Schedule:
         self.full_scan_at = now + max(pause, IDLE_FACTOR * scan_seconds)
         self.prune_at = min(self.prune_at, now + interval_seconds)
 
-    def note_commit(self, now: float, is_paced: bool) -> None:
+    def note_commit(self, now: float, is_paced: bool, has_only_logs: bool = False) -> None:
         """Count a snapshot against the rate limit, and schedule a pruning of the older ones.
 
         The count is capped, so that many requested snapshots delay the next ordinary one by one refill at most.
@@ -66,7 +67,7 @@ class Schedule:
         self._committed_at = now
         refilled_at = max(self._refilled_at, now) + (PACED_REFILL_SECONDS if is_paced else REFILL_SECONDS)
         self._refilled_at = min(refilled_at, now + (BURST + 1) * REFILL_SECONDS)
-        self.prune_at = min(self.prune_at, now + PRUNE_SECONDS_MIN)
+        self.prune_at = min(self.prune_at, now + (LOGS_PRUNE_SECONDS if has_only_logs else PRUNE_SECONDS_MIN))
 
     def note_pruning(self, now: float, is_newest_durable: bool) -> None:
         """Repeat the pruning, ever less often, until the newest snapshot is durable. Older ones are kept until then."""

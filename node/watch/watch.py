@@ -15,7 +15,9 @@ from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from functools import partial
 
+from node.host.batching import until_batch
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
+from node.ingest.checkpoints.names import is_log
 from node.mirror.inotify import Notifications
 from node.runtime.context import DISK_ERRORS, AgentContext
 from node.streams.registry import Streams
@@ -55,6 +57,7 @@ from storage.blobstore.ingest import Accepted
 QUIET_SECONDS = 0.02  # without events for this long, a burst of writes has ended and becomes one snapshot
 DEBOUNCE_SECONDS_MAX = 1.0  # a longer burst gets a snapshot although it continues
 FAILURE_SECONDS = 5.0  # after an update that the agent's storage has failed
+LOGS_SLOWDOWN = 2  # a run's logs alone are polled less often; the update for a save copies them too
 LOGGED_EXCLUSIONS_MAX = 1_000  # remembered in the registry
 FIRST_SCAN = Reason(Code.QUEUED, "is being scanned")
 LATE = Reason(Code.IN_PROGRESS, "was not scanned completely in time; ask again with a longer deadline")
@@ -221,7 +224,7 @@ class Watch:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._ended.wait(), seconds)
         try:
-            await self.pruner.prune()
+            await self.pruner.prune(is_last=True)
         finally:
             await self._streams.close(self.writer, self.pruner.policy())
 
@@ -425,9 +428,10 @@ class Watch:
         if not updater.needs_snapshot(update):
             updater.progress.unchanged()
             return
+        has_only_logs = not (update.saved or updater.progress.has_edits())
         regression = await updater.commit(update)
         is_paced = updater.snapshotter.capture.pacing.followed_due_at < math.inf
-        self._schedule.note_commit(time.monotonic(), is_paced)
+        self._schedule.note_commit(time.monotonic(), is_paced, has_only_logs)
         self.written_at = time.time()
         if regression is not None:
             await self.pruner.protect()  # so that `spore run` can tell the user, even if it ends at once
@@ -491,6 +495,9 @@ class Watch:
         now = time.monotonic()
         pacing = updater.snapshotter.capture.pacing
         live_seconds = min(routing.snapshot_seconds_min, pacing.followed_due_at - now)
+        if self.registration.is_attempt and all(map(is_log, pacing.next_copy_at)):
+            live_seconds *= LOGS_SLOWDOWN
+            live_seconds += until_batch(now + live_seconds)
         poll_seconds = max(1.0, live_seconds) if pacing.next_copy_at else math.inf
         self._schedule.note_update(now, update, poll_seconds)
         if was_full:

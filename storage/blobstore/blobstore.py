@@ -469,6 +469,10 @@ class BlobStore:
         """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
         return self._remember_leaves(self._spool.accept_bytes(content, mode))
 
+    def accept_as_file(self, content: bytes, mode: int) -> Accepted:
+        """Ingest bytes as a private copy, however few they are."""
+        return self._remember_leaves(self._spool.accept_stream([content], mode, inline_bytes_max=0))
+
     def accept_stream(self, blocks: Stream, mode: int = 0o644, mtime_ns: int | None = None) -> Accepted:
         """Ingest a stream: into the WAL up to 64 KiB, else into a file. At most three chunks are in memory."""
         return self._remember_leaves(self._spool.accept_stream(blocks, mode, mtime_ns))

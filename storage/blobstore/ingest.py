@@ -129,9 +129,11 @@ class Spool:
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         return self.accept_stream([content], mode)
 
-    def accept_stream(self, stream: Stream, mode: int = 0o644, mtime_ns: int | None = None) -> Accepted:
+    def accept_stream(
+        self, stream: Stream, mode: int = 0o644, mtime_ns: int | None = None, inline_bytes_max: int = INLINE_BYTES_MAX
+    ) -> Accepted:
         """Ingest a stream. Raises NoSpaceError or StorageFailedError, and then leaves nothing behind."""
-        spooled = SpooledStream(self._files, self._staging, self._space, INLINE_BYTES_MAX)
+        spooled = SpooledStream(self._files, self._staging, self._space, inline_bytes_max)
         try:
             hashed = spooled.fill(stream)
             if spooled.temp_file is None or spooled.staged is None:

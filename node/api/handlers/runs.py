@@ -32,7 +32,6 @@ from storage.snapshots.entries import path_problem
 if TYPE_CHECKING:
     from node.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow
 
-POLL_SECONDS = 0.1
 HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
 SCAN_SECONDS = 10.0  # that a command's start waits for the first scan
 
@@ -225,7 +224,7 @@ class RunsHandler:
         leases, until = self.agent.runs, time.monotonic() + HOLD_SECONDS
         taken_by = await leases.renew(require_lease_name(run), _token(token), stopping)
         while not (taken_by or (self._notice()["at"] or 0.0) != deadline or time.monotonic() >= until):
-            await asyncio.sleep(POLL_SECONDS)
+            await leases.await_news(until)
             if leases.is_claimed(run):
                 break
         return self._news(run, taken_by)

@@ -67,7 +67,7 @@ class Execution:
         self._report_start(observer)
         held.events.write_about("started", checkpoint, command=command)
         with held.supervisor.signals_blocked():
-            observer.start()
+            observer.start(held.supervisor.changed_at)
         recorder = self._record_output(target)  # before other ranks can write to a file that they share with this one
         others_target = None if target is None else replace(target, others_files=recorder.files)
         held.other_ranks.start(variables, arguments, others_target)

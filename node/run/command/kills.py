@@ -77,6 +77,11 @@ class KillMonitor:
         record_unclosed(self._root, UnclosedFiles.read(self._root).continuous(), Mark.ORDINARY)
         self._killed_saves: set[str] = set()  # the saves whose writers were all seen, and all died of an ABRUPT signal
 
+    @property
+    def changed_at(self) -> float:
+        """See `WriteEvents.changed_at`."""
+        return self._events.changed_at
+
     def add_child(self, pid: int) -> None:
         """Track the command's first process, so that its death is noticed even before the first survey."""
         self._has_pidfds = self._track_process(pid, is_child=True).pidfd >= 0
@@ -92,15 +97,13 @@ class KillMonitor:
             write.was_signalled = True
         self._stopped_at = min(self._stopped_at, time.monotonic())
 
-    def wait(self, seconds: float, others: Sequence[KillMonitor] = ()) -> None:
-        """Sleep until a file is written or a process exits, but at most `seconds`, and then check the closed files.
+    def wait(self, seconds: float, others: Sequence[KillMonitor] = (), signal_fd: int = -1) -> None:
+        """Sleep until a write, an exit or a signal, but at most `seconds`, and then check the closed files.
 
         `others` watch further directories, and are checked too. Pauses keep the monitor's share of the CPU small. The
         supervisor sleeps here, because only a check soon after a close can tell whether a kill caused it.
         """
-        pause_seconds = max(0.0, self._next_read_at - time.monotonic())
-        time.sleep(min(seconds, pause_seconds))
-        exited = self._await_events(seconds, others)
+        exited = self._await_events(seconds, others, signal_fd)
         cpu_began = time.thread_time()
         self._record_killed_writes(exited)
         cpu_seconds = time.thread_time() - cpu_began
@@ -113,7 +116,7 @@ class KillMonitor:
         for other in others:
             other.wait(0.0)
 
-    def _await_events(self, seconds: float, others: Sequence[KillMonitor]) -> list[int]:
+    def _await_events(self, seconds: float, others: Sequence[KillMonitor], signal_fd: int) -> list[int]:
         """Block until any monitor has a file event or a tracked process exits. Returns the processes that exited.
 
         Waking at once matters, because a killed process's status may be gone as soon as its parent has reaped it.
@@ -121,10 +124,14 @@ class KillMonitor:
         pid_by_fd = {process.pidfd: pid for pid, process in self._processes.items()}
         event_fds = [monitor._events.fd for monitor in (self, *others)]
         poll = select.poll()
-        for fd in (*event_fds, *pid_by_fd):
+        for fd in (signal_fd, *event_fds, *pid_by_fd):
             if fd >= 0:
                 poll.register(fd, select.POLLIN)
         ready = poll.poll(seconds * 1000)
+        pause_seconds = self._next_read_at - time.monotonic()
+        if pause_seconds > 0:  # sleeping before the poll would cost a quiet command a second wake-up
+            time.sleep(min(seconds, pause_seconds))
+            ready = poll.poll(0)
         return [pid_by_fd[fd] for fd, _ in ready if fd in pid_by_fd]
 
     def reaped(self, pid: int, status: int) -> None:
@@ -257,6 +264,8 @@ class KillMonitor:
         """
         unclosed = []
         closes = self._read_closes()
+        if not (closes or exited or self._files.open):
+            return
         if exited and not shows_signals():  # the process still seemed to run when its files closed
             closes |= {write.path: write for write in self._files.closed_just_now()}
         for path, write in closes.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +24,10 @@ from protocol.errors import Code
 from protocol.runs.resuming import Descent, Saved, is_same_training, with_depths
 
 SCAN_SECONDS = 0.25  # between scans, at least
+SETTLE_SECONDS = 1.0  # scans continue this long after a change, because a close is reported before it has ended
+QUIET_SECONDS = 5.0  # between scans without a change, at least; they find the writes that cause no event
+QUIET_SECONDS_MAX = 120.0
+QUIET_FACTOR = 40  # those scans pause this many times as long as the others
 FAILURE_SECONDS = 30.0  # after a scan that failed
 IDLE_FACTOR = 50  # scans take at most 2% of one core
 BLOCKED_FACTOR = 10  # and at most 10% of the time, which on a network file system is mostly spent waiting
@@ -43,6 +48,7 @@ class Observer:
         self._at_start: dict[Path, dict[str, Saved]] = {}  # the depths in each directory whose agent knows them
         self._verification: Verification | None = None
         self._has_warned_of_failure = False
+        self._changed_at: Callable[[], float]
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._scan_until_ended, name="observer", daemon=True)
         self.coverage = Coverage(options.folders, is_first_host, say, events)
@@ -133,8 +139,12 @@ class Observer:
         self._inventory.forbid_opening()
         self._verification.begin(ranking.equivalents(restored, self._order), uses_depths=bool(self._at_start))
 
-    def start(self) -> None:
-        """Write the list of checkpoints for the command, and begin to scan for its saves in a thread."""
+    def start(self, changed_at: Callable[[], float] = lambda: math.inf) -> None:
+        """Write the list of checkpoints for the command, and begin to scan for its saves in a thread.
+
+        `changed_at` returns the monotonic time of the last change. A wrong answer only delays the report of a save.
+        """
+        self._changed_at = changed_at
         self._publish(self.restored)
         self._thread.start()
 
@@ -153,16 +163,24 @@ class Observer:
         self.files.close()
 
     def _scan_until_ended(self) -> None:
-        """Scan whenever a scan is due, and at once for a restarted worker that waits for the newest checkpoint.
+        """Scan after each change, and at once for a restarted worker that waits for the newest checkpoint.
 
         The scans find the command's saves, which keep its list of checkpoints current and show whether it has resumed.
         """
-        due_at = 0.0
+        scanned_at = earlier_scan_at = -math.inf  # some saves count only in the second scan that sees them
+        pause_seconds = 0.0
         while not self._ended.wait(SCAN_SECONDS):
             waiting_workers = self.files.requests()
             now = time.monotonic()
-            if waiting_workers or now >= due_at:
-                due_at = now + self._try_scan()
+            is_quiet = earlier_scan_at > self._changed_at() + SETTLE_SECONDS
+            quiet_seconds = min(QUIET_SECONDS_MAX, max(QUIET_SECONDS, QUIET_FACTOR * pause_seconds))
+            if waiting_workers or now >= scanned_at + pause_seconds + (quiet_seconds if is_quiet else 0.0):
+                earlier_scan_at = scanned_at
+                scanned_at = now
+                pause_seconds = self._try_scan()
+            elif is_quiet:
+                with suppress(Exception):  # the next scan reports it
+                    self._verify(Scan(), [], is_last=False)  # a read of the checkpoint is no change
             _release_workers(waiting_workers)
 
     def _try_scan(self, is_last: bool = False) -> float:

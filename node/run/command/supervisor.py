@@ -35,6 +35,9 @@ PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80  # asm-generic/siginfo.h; the terminal driver's signals have this code
 POLL_SECONDS = 0.05  # between checks for signals, notices and exits
+QUIET_POLL_SECONDS = 0.2  # between checks for notices while the command only logs; signals and writes end the wait
+QUIET_SECONDS = 2.0  # without a change
+SIGSET_WORDS = 16  # of 64 bits, in the C library's sigset_t
 HELPERS_SECONDS = 0.5  # after a success, for helpers such as multiprocessing's resource tracker to exit
 ORPHANS_SECONDS = 30.0  # after a failure, for the remaining workers to exit; torchrun allows as long
 # The end of a notice period is kept for the last upload: this share of it, within these bounds.
@@ -119,6 +122,7 @@ class Supervisor:
         self._say = say
         self._caught: deque[int] = deque(maxlen=len(FORWARDED))  # signals that reached a handler
         self._defers_signals = False  # until then, a signal raises StoppedEarly
+        self._signal_fd = -1
         self._pid = 0
         self._code: int | None = None  # once the command has exited
         self._stop = _Stop()
@@ -147,6 +151,10 @@ class Supervisor:
     def signals_unblocked(self) -> AbstractContextManager[None]:
         """Unblock the signals in this thread, so that a process that is started meanwhile can receive them."""
         return _masked(signal.SIG_UNBLOCK, self._awaited)
+
+    def changed_at(self) -> float:
+        """Return the monotonic time of the last change to a file other than a log, or infinity if that is unknown."""
+        return max((monitor.changed_at for monitor in self._monitors), default=math.inf)
 
     def run(
         self,
@@ -188,8 +196,10 @@ class Supervisor:
             child.returncode = 0  # `_reap` waits for it, not `Popen`
             for monitor in self._monitors:
                 monitor.add_child(child.pid)
-            while self._code is None:
-                self._step(requested)
+            with _signal_descriptor(self._awaited) as self._signal_fd:
+                while self._code is None:
+                    self._step(requested)
+            self._signal_fd = -1
             self._receive_pending_signals()  # Slurm and systemd signal the command too, and it may have exited first
             was_asked_to_stop = self.stopping or time.monotonic() < self._stop.usr1_until
             preempted = was_asked_to_stop and not self._stop.by_terminal
@@ -220,7 +230,9 @@ class Supervisor:
         if self._receive_pending_signals():
             return
         if self._monitors:
-            self._monitors[0].wait(POLL_SECONDS, self._monitors[1:])
+            is_quiet = time.monotonic() > self.changed_at() + QUIET_SECONDS
+            seconds = QUIET_POLL_SECONDS if is_quiet and self._signal_fd >= 0 and not self.stopping else POLL_SECONDS
+            self._monitors[0].wait(seconds, self._monitors[1:], self._signal_fd)
         else:
             time.sleep(POLL_SECONDS)
 
@@ -422,6 +434,18 @@ def _masked(how: int, numbers: set[signal.Signals]) -> Iterator[None]:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+@contextmanager
+def _signal_descriptor(numbers: set[signal.Signals]) -> Iterator[int]:
+    """Yield a descriptor that is readable while one of these blocked signals is pending, or -1; see signalfd(2)."""
+    mask = (ctypes.c_uint64 * SIGSET_WORDS)(sum(1 << (number - 1) for number in numbers))
+    fd = ctypes.CDLL(None).signalfd(-1, mask, os.O_CLOEXEC)
+    try:
+        yield fd
+    finally:
+        if fd >= 0:
+            os.close(fd)
 
 
 def bind_to(parent: int, number: int) -> None:

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
+from pathlib import Path
 
 from node.host import inotify
+from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint
 from protocol.names import HELD_FOLDER
+from storage.mounts import may_be_remote
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import ASIDE, RESTORING
 from storage.snapshots.listing import joined
 
 WRITES = inotify.IN_MODIFY | inotify.IN_CLOSE_WRITE | inotify.IN_MOVED_TO | inotify.IN_CREATE
-MASK = WRITES | inotify.FOLDER_ONLY | inotify.IN_EXCL_UNLINK
+REMOVALS = inotify.IN_DELETE | inotify.IN_MOVED_FROM
+MASK = WRITES | REMOVALS | inotify.FOLDER_ONLY | inotify.IN_EXCL_UNLINK
 FOLDERS_MAX = 2_000  # the agent needs watches from the same per-user limit, which can be as low as 8,192
 ARRIVALS_MAX = 500  # per new directory, so that listing a copied data set does not delay the checks
 EVENTS_MAX = 16_384  # per read: the kernel's default queue
@@ -43,6 +49,8 @@ class WriteEvents:
 
     def __init__(self, root: str) -> None:
         self._root = root
+        self._is_remote = may_be_remote(Path(root))
+        self._changed_at = time.monotonic()
         self._folders: dict[int, str] = {}  # by watch descriptor, oldest first
         self._inotify: inotify.Inotify | None = None
         with suppress(OSError):
@@ -59,6 +67,11 @@ class WriteEvents:
         """False without inotify, if its watches are used up, and while the root is missing."""
         return self._folders != {}
 
+    @property
+    def changed_at(self) -> float:
+        """The monotonic time of the last event other than a write to a log. It is infinite without reliable events."""
+        return self._changed_at if self.is_watching and not self._is_remote else math.inf
+
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
@@ -73,6 +86,7 @@ class WriteEvents:
             return
         if not self._folders:  # the command may create the root, or delete it and create it again
             self._watch_tree("", FOLDERS_MAX // 2)
+            self._changed_at = time.monotonic()
             yield from self._arrivals("")
         for watch, mask, name in self._inotify.read(EVENTS_MAX):
             if mask & inotify.IN_IGNORED:
@@ -80,6 +94,10 @@ class WriteEvents:
             if watch not in self._folders:
                 continue
             path = joined(self._folders[watch], name)
+            if not _is_logging(path, mask):
+                self._changed_at = time.monotonic()
+            if mask & REMOVALS:
+                continue
             if mask & inotify.IN_ISDIR:
                 self._watch_tree(path, FOLDERS_MAX // 20)
                 if not mask & inotify.IN_MOVED_TO:  # a program renames a directory once it is finished
@@ -134,6 +152,13 @@ class WriteEvents:
         for path, entry in walk(f"{self._root}/{top}", ignore_error, enters=_is_watched):
             if entry.is_dir(follow_symlinks=False) and _is_watched(path):
                 yield joined(top, path)
+
+
+def _is_logging(path: str, mask: int) -> bool:
+    """Whether an event only extends a log. The close of any other text file may complete a checkpoint."""
+    if mask == inotify.IN_MODIFY:
+        return is_log(path)
+    return mask == inotify.IN_CLOSE_WRITE and is_log_in_checkpoint(path)
 
 
 def _is_watched(folder: str) -> bool:

@@ -6,7 +6,9 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,8 +19,10 @@ from node.run.checkpoint import ranking
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED
 from node.run.checkpoint.inventory import LINKS_MAX, Checkpoint, Inventory, Scan
+from node.run.command import observer as observer_module
 from node.run.command.coverage import Coverage
 from node.run.command.observer import Observer
+from node.run.command.writes import WriteEvents
 from node.run.events import Events
 from node.run.options import Options, ResumeOptions
 from node.watch import read_probe
@@ -28,9 +32,10 @@ from protocol.runs.resuming import is_same_training
 from protocol.steps import newest_of
 from storage.snapshots.listing import Listing
 from tests.support.paths import ROOT
+from tests.support.rented import Machine
 
 
-def observing(top: Path, state: str, said: list[str]) -> Observer:
+def observing(top: Path, state: str, said: list[str], *changed_at: Callable[[], float]) -> Observer:
     """Start to observe a command that must resume from `out/step_5.pt`. An agent of 0.4.0 answers `state`."""
 
     def ask(request: str, **arguments: object) -> dict[str, str]:
@@ -47,7 +52,7 @@ def observing(top: Path, state: str, said: list[str]) -> Observer:
     observer = Observer(options, True, said.append, Events(None))
     observer.choose(None)
     observer.expect_read(ask)
-    observer.start()
+    observer.start(*changed_at)
     return observer
 
 
@@ -157,3 +162,53 @@ def test_only_the_temporary_directory_of_a_killed_attempt_is_deleted(
     CommandFiles().close()
     assert set(tmp_path.iterdir()) == {tmp_path / "spore-run-mine", live.folder}
     live.close()
+
+
+@pytest.mark.parametrize("has_event", [True, False])
+def test_a_quiet_directory_is_not_scanned_and_a_save_is_found_even_without_an_event(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_event: bool
+) -> None:
+    monkeypatch.setattr(observer_module, "SCAN_SECONDS", 0.001)
+    monkeypatch.setattr(observer_module, "IDLE_FACTOR", 0)
+    monkeypatch.setattr(observer_module, "BLOCKED_FACTOR", 0)
+    monkeypatch.setattr(observer_module, "QUIET_SECONDS", 3600)
+    monkeypatch.setattr(observer_module, "QUIET_SECONDS_MAX", 3600)
+    scans: list[Scan] = []
+    monkeypatch.setattr(Coverage, "check", lambda _, scan: scans.append(scan))
+    polls = []
+    last_change = 0.0
+
+    def changed_at() -> float:
+        polls.append(last_change)
+        return last_change
+
+    with closing(observing(tmp_path, runs.UNREAD, [], changed_at)) as observer:
+        Machine.until(lambda: len(polls) > 20, "the observer has polled")
+        assert len(scans) == 2
+        (tmp_path / "out/step_1.pt").write_text("1")
+        if has_event:
+            last_change = time.monotonic()
+        else:
+            monkeypatch.setattr(observer_module, "QUIET_SECONDS", 0)
+        Machine.until(lambda: observer.stop, "the save is found")
+        observer.finish()
+
+
+@pytest.mark.parametrize(
+    ("command", "is_change"),
+    [
+        ("echo 1 >> metrics.jsonl", False),
+        ("echo 1 > latest_checkpointed_iteration.txt", True),
+        ("echo 1 > last.pt", True),
+        ("rm last.pt", True),
+        ("mkdir checkpoint-1", True),
+    ],
+)
+def test_every_change_but_logging_calls_for_a_scan(tmp_path: Path, command: str, is_change: bool) -> None:
+    for name in ("metrics.jsonl", "latest_checkpointed_iteration.txt", "last.pt"):
+        (tmp_path / name).touch()
+    with closing(WriteEvents(str(tmp_path))) as events:
+        before = events.changed_at
+        subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+        list(events.read())
+        assert (events.changed_at > before) == is_change

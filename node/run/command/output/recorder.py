@@ -10,13 +10,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.host.batching import BATCH_SECONDS, until_batch
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.run.command.output.capture import Capture, Report
 from node.run.command.output.transcript import Transcript
 from protocol.errors import Code
 
-BATCH_SECONDS = 1.0  # so that other nodes have the output within two seconds
 BATCHES_PER_SECOND = 8.0  # for a job's other hosts and ranks together: each costs the fleet about 40 ms of CPU time
 REDRAW_SECONDS = 10.0  # between batches in which only a progress bar has changed
 KEEPALIVE_SECONDS = 60.0
@@ -28,6 +28,7 @@ LAST_CHARACTERS = 256 << 10  # the last batch may always have this many, because
 REQUEST_CHARACTERS = 4_000
 UNFINISHED_CHARACTERS = 1_000
 ANSWER_SECONDS = 30.0
+RETRY_SECONDS = 0.25  # between attempts to send the last batch
 DRAIN_POLL_SECONDS = 0.005
 DRAIN_SECONDS = 1.0  # that the last flush of the run's files waits for the relay
 COPIES_SECONDS = 3.0  # after the command's end, for the output to get its copies
@@ -231,23 +232,23 @@ class Recorder:
     # --- the collector's thread ---
 
     def _collect(self) -> None:
-        """Fetch the captured output and wake the sender each second, until the command has ended and all is drained.
+        """Fetch the output and wake the sender for each batch, until the command has ended and all is drained.
 
         This has a thread of its own, so that a slow or missing agent does not keep the output from being collected.
         """
-        due_at = time.monotonic() + BATCH_SECONDS
         while True:
-            is_ended = self._capture.wait(self._ended, BATCH_SECONDS)
+            now = time.monotonic()
+            due_at = now + until_batch(now)
+            is_ended = self._capture.wait(self._ended, due_at - now)
             report = self._capture.take(drain=is_ended)
             with self._pending.lock:
                 self._pending.add(report)
             if is_ended and report.is_drained:
                 break
-            if time.monotonic() >= due_at:
-                due_at = time.monotonic() + BATCH_SECONDS
-                self._batch_ready.set()
             if is_ended:
                 time.sleep(DRAIN_POLL_SECONDS)
+            if time.monotonic() >= due_at:
+                self._batch_ready.set()
         self._capture.close()
         self._drained.set()
         self._batch_ready.set()
@@ -314,4 +315,4 @@ class Recorder:
             except (CommandError, OSError) as error:
                 if sender.gives_up_after(error):
                     return
-            time.sleep(BATCH_SECONDS / 4)
+            time.sleep(RETRY_SECONDS)

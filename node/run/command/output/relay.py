@@ -29,7 +29,9 @@ PIPE_BYTES = 1 << 20  # the most that a user may ask for by default (pipe(7))
 READ_BYTES = 64 << 10  # the command cannot write while a read holds the lock of the pipe
 BUFFERED_BYTES_MAX = 2 * PIPE_BYTES  # more than any source holds
 POLL_MS = 50  # between checks of the terminal's size and modes
+PIPE_POLL_MS = 200  # a drain waits this long only if a daemon keeps the pipe open
 PAUSE_SECONDS = 0.002  # after a short read; a reader that waits on the pipe would make each write wake it
+RARE_SECONDS = 0.02  # after a longer wait for output, that pause would only add a wake-up
 TERMINAL_PAUSE_SECONDS = 0.0003  # a pseudo-terminal buffers only a few pages, which a command fills in a millisecond
 SHORT_PIPE_BYTES = 32 << 10  # half of a read
 SHORT_TERMINAL_BYTES = 1 << 10  # a quarter of a terminal's buffer
@@ -146,7 +148,7 @@ class Channel:
     def run(self) -> None:
         """Forward until the source or the destination is closed, and then close both. Runs in the channel's thread."""
         while not self.closed:
-            self.step(POLL_MS)
+            self.step(POLL_MS if self._terminal else PIPE_POLL_MS)
         os.close(self._source)
         os.close(self._destination)
 
@@ -164,7 +166,9 @@ class Channel:
         forever.
         """
         is_draining = self.draining and not self.drained
+        began = time.monotonic()
         is_ready = self._poll.poll(0 if is_draining else timeout_ms)
+        is_busy = time.monotonic() - began < RARE_SECONDS
         if self._terminal is not None:
             self._terminal.synchronize()
         if is_draining and (not is_ready or self._drained_bytes > BUFFERED_BYTES_MAX):
@@ -178,7 +182,7 @@ class Channel:
         self._write(memoryview(chunk))
         if is_draining:
             self._drained_bytes += len(chunk)
-        elif len(chunk) < self._short_bytes:
+        elif is_busy and len(chunk) < self._short_bytes:
             time.sleep(self._pause_seconds)
 
     def _write(self, rest: memoryview) -> None:
