@@ -133,6 +133,7 @@ bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/python tests/benchmarks/bench_agents.py
 	$(BIN)/python tests/benchmarks/bench_agreement.py
 	$(BIN)/python -m tests.benchmarks.bench_many_runs
+	$(BIN)/python -m tests.benchmarks.bench_trials
 
 bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join eight" selects rows
 	$(BIN)/python -m tests.benchmarks.bench_targets $(TARGETS)
