@@ -7,6 +7,7 @@ from pathlib import Path
 
 from node.watch.checkpoints import is_cut_off, is_usable_without_close
 from node.watch.exclusions import included_below
+from node.watch.mixed_saves import MixedSaves
 from node.watch.paths import is_within, name_of
 from node.watch.save_gate import was_written_last
 from node.watch.save_names import final_path, numbers_in, resembles_save
@@ -25,8 +26,11 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None) -> li
     files = [path for path, entry in included_below(root) if entry.is_file(follow_symlinks=False)]
     # A temporary file is no part of the save that it was going to replace.
     comparable = [path for path in files if final_path(name_of(path)) == name_of(path) and finder.predecessors(path)]
+    saves = list(finder.saves_among(comparable))
+    for each in saves:
+        each.is_new_directory = not each.number and each.folder not in listing.folders and resembles_save(each.folder)
     save = max(
-        finder.saves_among(comparable),
+        MixedSaves(finder, listing, saves, record.mtimes_ns).joined(),
         key=lambda each: (each.mtime, each.number, numbers_in(each.folder)),
         default=None,
     )
@@ -34,14 +38,14 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None) -> li
         return []
     since = save.mtime - PAUSE_SECONDS
     latest = {path: status for path, status in save.files.items() if status.st_mtime > since}
-    save.is_new_directory = not save.number and save.folder not in listing.folders and resembles_save(save.folder)
     was_aborted = was_written_last(save, record)
     for path, status in latest.items():
         may_be_short = (was_aborted or killed_at) and not is_usable_without_close(root, path)
         is_short = may_be_short and finder.is_shorter(path, status.st_size)
         if is_short or path in record.mtimes_ns or is_cut_off(Path(root, path)):
             return save.paths
-    if save.is_new_directory:
-        latest = {path: Path(root, path).lstat() for path in files if is_within(path, save.folder)}
+    for half in save.halves or [save]:
+        if half.is_new_directory:
+            latest = half.files = {path: Path(root, path).lstat() for path in files if is_within(path, half.folder)}
     may_lack_files = was_aborted or (killed_at and killed_at < save.mtime + PAUSE_SECONDS)
     return save.paths if may_lack_files and finder.missing_file(replace(save, files=latest)) else []

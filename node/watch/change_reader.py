@@ -112,8 +112,12 @@ class ChangeReader:
     def read_checkpoints(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> None:
         """Read the changed checkpoint directories, newest first, because the update may run out of time."""
         quiet.keep_only(frameworks)
-        for path in sorted(frameworks, key=self._mtime_ns, reverse=True):
+        for path in sorted(self._read_alone(frameworks, quiet, store_share), key=self._mtime_ns, reverse=True):
             self._read_or_defer(path, partial(self._read_checkpoint, path, frameworks[path], quiet, store_share))
+
+    def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
+        """Return the checkpoints that do not depend on files outside them. In a plain watch, none does."""
+        return list(frameworks)
 
     def _mtime_ns(self, path: str) -> int:
         """Return the mtime by which a checkpoint is ordered. One that has vanished counts as the oldest."""
@@ -133,6 +137,9 @@ class ChangeReader:
             self._update.withheld.add(path)
             return
         self._check_time()
+        self._staging.add(self._checkpoint_batch(path, framework, quiet))
+
+    def _checkpoint_batch(self, path: str, framework: Framework, quiet: QuietTimes) -> Batch:
         folder = Path(self._access.root, path)
         before = inspect(folder, framework, self._unchecked_in(path), matches(self._settings.checkpoint_globs, path))
         changes = self._scan_checkpoint(path)
@@ -146,9 +153,9 @@ class ChangeReader:
             self._read_checkpoint_folder(inside, found, batch)
         if mark_of(folder, self._unchecked_in(path)) != before.mark:
             raise Deferred(CHANGING, 0.1)
-        self._staging.add(batch)
         if has_new_files:
             self._staged_saves.append(path)
+        return batch
 
     def _unchecked_in(self, top: str) -> set[str]:
         """Return the paths in a checkpoint that may be open or changing: the excluded and the continuous ones."""

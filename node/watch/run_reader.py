@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, read_whole
+from node.ingest.checkpoints.frameworks import Framework
 from node.watch.capture import Captured
-from node.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader
+from node.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
 from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, Inspection
 from node.watch.deferral import CHANGING, OPEN, Deferred, failure_of
-from node.watch.paths import is_within, name_of, parent_of
+from node.watch.mixed_saves import MixedSaves
+from node.watch.paths import is_within, name_of, parent_of, with_parents
+from node.watch.readiness import QuietTimes
 from node.watch.save_gate import Interrupted, was_written_last
 from node.watch.save_names import is_report, numbers_in, pattern_of, resembles_pointer, resembles_save
 from node.watch.saves import Save, SaveFinder
@@ -38,7 +41,8 @@ _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE)
 class RunReader(ChangeReader):
     """The reader for a directory in which `spore run` has started a command."""
 
-    _saves: Sequence[Save] = ()  # outside checkpoint directories
+    _saves: Sequence[Save] = ()  # all but the checkpoint directories that are read alone
+    _checkpoint_reads: Mapping[str, Callable[[], Batch]]  # of the checkpoint directories in `_saves`
 
     @cached_property
     def _finder(self) -> SaveFinder:
@@ -49,6 +53,35 @@ class RunReader(ChangeReader):
         return self._deadline + self._longest_read_seconds
 
     # --- checkpoint directories ---
+
+    def _read_alone(self, frameworks: Mapping[str, Framework], quiet: QuietTimes, store_share: StoreShare) -> list[str]:
+        """Join the halves of mixed saves. A checkpoint directory that is such a half is read with its save."""
+        mixed = MixedSaves(self._finder, self._listing, self._saves, self._staging.unclosed.mtimes_ns)
+
+        def offer(path: str) -> None:
+            if not store_share(path, self._settings):
+                mixed.offer(self._finder.directory(path, self._scanner.scan_tree(path).folders))
+
+        for path in filter(mixed.may_need_state, frameworks):
+            failure_of(partial(offer, path))  # the read of the checkpoint reports a failure
+        self._saves = mixed.joined()
+        halves = frameworks.keys() & {path for save in self._saves for path in save.paths}
+        self._checkpoint_reads = {
+            path: partial(self._checkpoint_batch, path, frameworks[path], quiet) for path in halves
+        }
+        return [path for path in frameworks if path not in halves]
+
+    def _add_checkpoint(self, step: Save, save: Save, batch: Batch) -> None:
+        """Add a checkpoint directory to the batch of its save. Only the step that was just written holds that back."""
+        failure = failure_of(lambda: batch.directories.append(self._checkpoint_reads[step.folder]()))
+        if failure is None:
+            return
+        is_current = step in (save, *save.halves) and step.mtime > save.mtime - PAUSE_SECONDS
+        if is_current and self._capture.save_gate.may_wait_for(save, step.last_written):
+            if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
+                self._keep_copies(save, save.files.keys() - step.files.keys())
+            raise failure
+        self._update.defer(step.folder, failure.why, failure.seconds)
 
     def _require_ready(self, path: str, state: Inspection, changes: Changes, quiet_seconds: float) -> Inspection:
         """Also compare the directory with its predecessor. A framework that only its name suggests decides nothing."""
@@ -120,19 +153,25 @@ class RunReader(ChangeReader):
         except Interrupted as interrupted:
             self._keep_copies(save, interrupted.worth_keeping)
             raise
-        batch = Batch([Captured(entry) for entry in save.folders], pending_as=save.paths)
-        for path in sorted(save.files, key=lambda path: (not self._listing.get(path), save.files[path].st_size)):
+        members = save.members or [save]
+        checkpoints = [member for member in members if member.folder in self._checkpoint_reads]
+        plain = [member for member in members if member.folder not in self._checkpoint_reads]
+        batch = Batch([Captured(entry) for member in plain for entry in member.folders], pending_as=save.paths)
+        paths = [path for member in plain for path in member.files]
+        for path in sorted(paths, key=lambda path: (not self._listing.get(path), save.files[path].st_size)):
             self._check_stop()
             failure = failure_of(partial(self._read_member, path, save.files[path], batch))
             if failure is None:
                 continue
             may_be_heartbeat = is_report(path) or save.files[path].st_size <= POINTER_BYTES_MAX
-            is_unrelated = failure.why is CHANGING and may_be_heartbeat and not save.is_new_directory
+            is_unrelated = failure.why is CHANGING and may_be_heartbeat and not save.is_in_new_directory(path)
             if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
                 if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
                     self._keep_copies(save, save.files.keys() - {path})
                 raise failure
             self._update.defer(path, failure.why, failure.seconds)
+        for step in checkpoints:
+            self._add_checkpoint(step, save, batch)
         self._staging.add(batch)
         self._staged_saves += save.files
         gate.note_stored(save)
@@ -148,7 +187,9 @@ class RunReader(ChangeReader):
 
     def _keep_copies(self, save: Save, paths: Collection[str]) -> None:
         """List files of an interrupted save as `NAME~incomplete`, once the command has ended."""
-        if self._settings.is_supervised or not paths:
+        for member in save.members:
+            self._keep_copies(member, member.files.keys() & paths)
+        if self._settings.is_supervised or save.members or not paths:
             return
 
         def copy_of(path: str) -> tuple[str, str]:
@@ -190,7 +231,8 @@ class RunReader(ChangeReader):
     def _without_predecessors(self, removed: list[str]) -> list[str]:
         """Return the deletions to apply. A program may delete its last save before the next one is finished."""
         pending = self._pending_saves()
-        patterns = set(map(pattern_of, pending))
+        awaited = [save.missing_half for save in self._saves if save.paths[0] in self._update.pending]
+        patterns = {*map(pattern_of, pending), *(above for half in awaited for above in with_parents(half))}
         folders = {parent_of(path) for path in pending if resembles_save(path)}
         finder = SaveFinder(self._access.root, self._listing, ())  # with the saves that this update has listed
         pointed_until_ns = self._changing_pointers()

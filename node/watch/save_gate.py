@@ -70,7 +70,7 @@ class SaveGate:
     def may_wait_for(self, save: Save, path: str) -> bool:
         """Whether the rest of a save still waits for one file. The wait is bounded, as the file may be unrelated."""
         is_left_behind = save.files[path].st_mtime < save.mtime - PAUSE_SECONDS
-        if is_left_behind and not save.is_new_directory:
+        if is_left_behind and not save.is_in_new_directory(path):
             return False
         limit_seconds = INCOMPLETE_SECONDS if resembles_save(path) else OPEN_SECONDS
         return time.monotonic() < self._wait_of(save).since + limit_seconds

@@ -16,7 +16,9 @@ _TEMPORARY = re.compile(
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[0-9]+")
-_HALF = re.compile(r"(?<![a-z])(?:states?|opt|optim|optimizer|scheduler|scaler|rng)(?![a-z])", re.IGNORECASE)
+_HALF = re.compile(
+    r"(?<![a-z])(?:states?|opt|optim|optimizer|sched|scheduler|scaler|rng|trainer)(?![a-z])", re.IGNORECASE
+)
 _OCCASIONAL = re.compile(r"best|final|~", re.IGNORECASE)  # `~` marks a copy that spore has kept
 _POINTER = re.compile(r"last|latest|current|checkpoint|ckpt", re.IGNORECASE)
 

@@ -5,13 +5,12 @@ No format has to be known for this. A save is one of:
 - a new directory that is numbered like an earlier one, or is named like a save;
 - the files of one directory that have the same number in their names;
 - the files of one directory that are overwritten;
-- both of the last two, such as `model-4.pt` and `optimizer.pt`.
+- overwritten files and one of the first two, such as `optimizer.pt` and `model-4.pt` (see `mixed_saves`).
 """
 
 from __future__ import annotations
 
 import heapq
-import math
 import os
 import re
 from collections import Counter, defaultdict
@@ -20,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import islice
-from operator import and_, attrgetter
+from operator import and_
 from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, opened
@@ -31,8 +30,6 @@ from node.watch.paths import name_of, parent_of, with_parents
 from node.watch.save_names import (
     final_path,
     is_report,
-    may_be_half,
-    names_a_half,
     numbers_in,
     pattern_of,
     resembles_save,
@@ -65,12 +62,22 @@ class Save:
     is_new_directory: bool = False
     files: dict[str, os.stat_result] = field(default_factory=dict)
     folders: list[Entry] = field(default_factory=list)  # the new directory, and those in it
-    halves: tuple[Save, ...] = ()  # the overwritten files and the newest numbered ones, if it has both
+    members: tuple[Save, ...] = ()  # of a mixed save: its steps, oldest first, and then its overwritten files
     missing_half: str = ""  # the pattern of a file in the half that has yet to be written
+
+    @property
+    def halves(self) -> tuple[Save, ...]:
+        """The newest step and the overwritten files of a mixed save."""
+        return self.members[-2:]
+
+    def is_in_new_directory(self, path: str) -> bool:
+        return any(member.is_new_directory and path in member.files for member in self.members or [self])
 
     @property
     def paths(self) -> list[str]:
         """The paths under which the user learns of it."""
+        if self.members:
+            return [path for member in self.members for path in member.paths]
         return [self.folder] if self.is_new_directory else list(self.files)
 
     @property
@@ -170,66 +177,7 @@ class SaveFinder:
             key = None if is_log(path) and status.st_size > COUNTER_BYTES_MAX else self._key_of(path)
             if key is not None:
                 saves.setdefault(key, Save(*key)).files[path] = status
-        by_folder = defaultdict(list)
-        for save in sorted(saves.values(), key=lambda save: (save.mtime, save.number)):
-            by_folder[save.folder].append(save)
-        for folder, beside in by_folder.items():
-            overwritten = saves.get((folder, ()), Save(folder))
-            numbered = [save for save in beside if save.number and any(map(may_be_half, save.files))]
-            if members := self._match_halves(overwritten, numbered):
-                whole = Save(folder, members[-1].number, halves=(overwritten, members[-1]))
-                for member in (*members, overwritten):
-                    whole.files |= saves.pop((folder, member.number)).files
-                saves[folder, ()] = whole
         return saves.values()
-
-    def _match_halves(self, overwritten: Save, numbered: list[Save]) -> list[Save]:
-        """Return the numbered saves that enter a snapshot only with the overwritten files, and note missing halves.
-
-        These include the steps that were not read in time, because their own state has been overwritten since.
-        """
-        states = [path for path in overwritten.files if self._is_overwritten_half(path)]
-        if not (states or numbered):
-            return []
-        state_at = max((overwritten.files[path].st_mtime for path in states), default=-math.inf)
-        members = [save for save in numbered if save.mtime <= state_at]
-        later = numbered[len(members) :]
-        listed = self._listed_halves(numbered[0] if numbered else overwritten)
-        if listed is None:
-            return numbered if states else []
-        old_numbered, old_state = listed
-        state_delay_ns = old_state.mtime_ns - old_numbered.mtime_ns
-        is_state_ahead = bool(states) and state_delay_ns <= 0
-        if members and is_state_ahead:  # equal times do not show the order, so the distance decides
-            interval_seconds = (state_at - old_state.mtime_ns / 1e9) / len(members)
-            is_state_ahead = INTERVAL_FACTOR * (state_at - members[-1].mtime) > interval_seconds
-        if is_state_ahead and later:
-            members.append(later.pop(0))
-        elif is_state_ahead and not all(map(is_report, states)):  # a document may be rewritten at every step
-            overwritten.missing_half = pattern_of(old_numbered.path)
-        if later and state_delay_ns >= 0:
-            later[-1].missing_half = old_state.path
-        return members
-
-    def _is_overwritten_half(self, path: str) -> bool:
-        """Whether a file without a number may complete a numbered save. A new one may be an export instead."""
-        return may_be_half(path) and (names_a_half(path) or bool(self.predecessors(path)))
-
-    def _listed_halves(self, save: Save) -> tuple[Entry, Entry] | None:
-        """Return the last numbered and the last overwritten file beside a save, if they were written together."""
-        numbered: list[Entry] = []
-        overwritten: list[Entry] = []
-        for names in islice(self._names_by_pattern(save.folder).values(), FILES_MAX):
-            path = joined(save.folder, names[0])
-            if may_be_half(path):
-                is_numbered = _number_of(names[0]) and (save.number or path not in save.files)
-                (numbered if is_numbered else overwritten).extend(filter(self._may_be_saved, self.last_in_series(path)))
-        if not (numbered and overwritten):
-            return None
-        by_time = attrgetter("mtime_ns")
-        halves = (max(numbered, key=by_time), max(overwritten, key=by_time))
-        first, second = sorted(halves, key=by_time)
-        return halves if _is_near(second, first, save) else None
 
     def _key_of(self, path: str) -> tuple[str, tuple[int, ...]] | None:
         """Return the directory and the number that a file shares with the rest of its save, or None if it is alone."""
@@ -240,8 +188,8 @@ class SaveFinder:
             return None
         if "best" in name.lower():
             return folder, BEST
-        if step_of(name) is not None or (_number_of(name) and not is_overwritten):
-            return folder, _number_of(name)
+        if step_of(name) is not None or (number_of(name) and not is_overwritten):
+            return folder, number_of(name)
         if not (is_overwritten or resembles_save(path)):
             return None
         above = parent_of(folder)
@@ -286,6 +234,10 @@ class SaveFinder:
         """Return the listed entries beside a path that differ from it only in numbers, newest first."""
         return self._last_with_pattern(parent_of(path), pattern_of(name_of(path)))
 
+    def one_per_series(self, folder: str) -> list[str]:
+        """Return one listed path for each pattern in a directory."""
+        return [joined(folder, names[0]) for names in islice(self._names_by_pattern(folder).values(), FILES_MAX)]
+
     def _find_last(self, folder: str, pattern: str) -> list[Entry]:
         names = self._names_by_pattern(folder).get(pattern, [])
         highest = heapq.nlargest(PREDECESSORS_MAX, names, key=numbers_in)
@@ -304,7 +256,7 @@ class SaveFinder:
         names = defaultdict(list)
         for series in self._names_by_pattern(folder).values():
             for name in series[-FILES_MAX:]:
-                names[_number_of(name)].append(name)
+                names[number_of(name)].append(name)
         return names
 
     def is_shorter(self, path: str, size: int) -> bool:
@@ -337,9 +289,9 @@ class SaveFinder:
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
         """Return the files of an earlier directory, without those that an evaluation added to it later."""
-        files = list(filter(self._may_be_saved, islice(self._listing.below(previous.path), FILES_MAX)))
+        files = list(filter(self.may_be_saved, islice(self._listing.below(previous.path), FILES_MAX)))
         largest = max(files, key=lambda entry: entry.size, default=previous)
-        return [entry for entry in files if resembles_save(entry.path) or _is_near(entry, largest, save)]
+        return [entry for entry in files if resembles_save(entry.path) or is_near(entry, largest, save)]
 
     def _files_after(self, first: Entry, save: Save) -> list[Entry]:
         """Return a listed file, and the files with its number that were written just after it."""
@@ -348,13 +300,13 @@ class SaveFinder:
             entries = [each for each in self._listing.below(save.folder) if step_of(name_of(each.path)) is None]
         else:
             ending = os.path.splitext(first.path)[1]
-            names = self._names_by_number(folder)[_number_of(name_of(first.path))]
+            names = self._names_by_number(folder)[number_of(name_of(first.path))]
             alike = (name for name in names if resembles_save(name) or (ending and name.endswith(ending)))
             entries = list(filter(None, (self._listing.get(joined(folder, name)) for name in alike)))
         later = [entry for entry in entries if entry.mtime_ns >= first.mtime_ns and not is_report(entry.path)]
-        return [entry for entry in later if self._may_be_saved(entry) and _is_near(entry, first, save)]
+        return [entry for entry in later if self.may_be_saved(entry) and is_near(entry, first, save)]
 
-    def _may_be_saved(self, entry: Entry) -> bool:
+    def may_be_saved(self, entry: Entry) -> bool:
         """Whether a listed file may be written with every save. A best model and results are not."""
         name = name_of(entry.path)
         is_occasional = "best" in name.lower() or mentions_data(name) or not _may_be_state(name)
@@ -366,7 +318,7 @@ def _may_be_state(path: str) -> bool:
     return not (is_log_in_checkpoint(name_of(path)) or path.lower().endswith(MEDIA))
 
 
-def _is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
+def is_near(entry: Entry, other: Entry, next_save: Save) -> bool:
     """Whether a file was written soon after another, compared with the time until the next save."""
     gap_ns = entry.mtime_ns - other.mtime_ns
     if tick_of(entry.mtime_ns) > TICK_NS:  # two writes in a row may fall into different seconds
@@ -379,7 +331,7 @@ def _is_reused(name: str) -> bool:
     return bool(name) and _REUSED_DIRECTORY.fullmatch(final_path(name)) is not None
 
 
-def _number_of(name: str) -> tuple[int, ...]:
+def number_of(name: str) -> tuple[int, ...]:
     """Return the step in a name, or else all its numbers but that of a rank."""
     step = step_of(name)
     stem = _RANK.sub("", os.path.splitext(name)[0])

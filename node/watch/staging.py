@@ -50,7 +50,12 @@ class Batch:
     removed: list[str] = field(default_factory=list)
     checkpoint: BatchCheckpoint | None = None  # a directory; without one, each file may be a checkpoint
     pending_as: Sequence[str] = ()  # the paths to report if it is not applied, instead of the unclosed file
+    directories: list[Batch] = field(default_factory=list)  # checkpoints that enter only with these files
     read_at: float | None = None  # the monotonic time, if `spore run` may yet record one of its files as unclosed
+
+    @property
+    def all_captured(self) -> list[Captured]:
+        return [each for batch in (self, *self.directories) for each in batch.captured]
 
 
 class UnfinishedCopies:
@@ -125,9 +130,9 @@ class Staging:
 
         It must wait if some of its content is in the open pack, or if its writer may just have been killed.
         """
-        if self.settings.is_supervised and any(each.may_be_unclosed for each in batch.captured):
+        if self.settings.is_supervised and any(each.may_be_unclosed for each in batch.all_captured):
             batch.read_at = time.monotonic()
-        is_stored = all(self.parts.is_stored(each.entry.extents) for each in batch.captured)
+        is_stored = all(self.parts.is_stored(each.entry.extents) for each in batch.all_captured)
         if self._waiting or batch.read_at is not None or not is_stored:
             self._waiting.append(batch)
         else:
@@ -166,7 +171,7 @@ class Staging:
         """
         if batch.read_at is None:
             return None
-        for captured in batch.captured:
+        for captured in batch.all_captured:
             if captured.entry.path in self.unclosed.mtimes_ns:
                 return captured.entry.path
         return None
@@ -176,6 +181,8 @@ class Staging:
 
         The batch's content must be stored by now, because the next snapshot may refer to any listed entry.
         """
+        for directory in batch.directories:
+            self._apply(directory)
         for path in batch.removed:
             self.listing.remove(path)
         for captured in batch.captured:

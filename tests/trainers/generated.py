@@ -20,7 +20,7 @@ STEPS = 4
 LAST_WHOLE_STEP = 2
 FRAME_BYTES = 70_000
 HEADER_BYTES = 8
-MIXED_SEEDS = range(140, 168)  # their saves have a new numbered file and an overwritten one
+MIXED_SEEDS = range(140, 196)  # their saves have a new numbered file and an overwritten one
 
 
 class Program:
@@ -37,7 +37,7 @@ class Program:
         self.side = choose(["", "loss.csv", "frames.dcd", "reopened.raw", "data/buffer.mmap", "games.db"])
         self.moment = choose(["between saves", "in a file", "in a file", "between files"])
         if seed in MIXED_SEEDS:
-            self.name = choose(["model-{}", "weights_epoch_{}"])
+            self.name = choose(["model-{}", "weights_epoch_{}", "step-{}/model", "weights/model-{}"])
             self.layout = choose(["numbered first", "overwritten first"])
 
     def __repr__(self):
@@ -87,7 +87,7 @@ class Program:
             return
         for path in previous:
             path.unlink()
-        if self.layout == "directory":
+        if previous[0].parent != self.own_files(step)[0].parent:
             shutil.rmtree(previous[0].parent)
 
     def load(self):
