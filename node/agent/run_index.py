@@ -47,7 +47,7 @@ class RunIndex:
         self._names: set[str] = set()
         self._active: set[str] = set()
         self._ended: dict[str, Description] = {}
-        self._resets = -1  # of the core's catalog, when the names were read
+        self._resets = -1  # the catalog's count when the names were read
         self._conditions: object = None
 
     def names(self) -> list[str]:

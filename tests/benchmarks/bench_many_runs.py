@@ -3,8 +3,8 @@
     python -m tests.benchmarks.bench_many_runs [--runs 30 3000] [--days 365] [--idle-seconds 60]
 
 A member and a guest each finish one real run, which `tests.support.many_runs` multiplies and spreads over the days. A
-third of the runs are those of guests. Commands are timed as whole processes, with `--json`, and a figure is the median
-of three. "First" marks the first call after the agent's start. The clusters idle side by side, and are timed in turns.
+third of the runs are those of guests. Commands are timed as whole processes, with `--json`, three times each.
+"First" is the first call after the agent's start. The clusters idle side by side, and are timed in turns.
 """
 
 from __future__ import annotations
@@ -88,6 +88,12 @@ def cpu_seconds(fleet):
     return sum(sum(psutil.Process(node.process.pid).cpu_times()[:2]) for node in fleet.nodes.values())
 
 
+def is_quiet(fleet):
+    before = cpu_seconds(fleet)
+    time.sleep(5)
+    return cpu_seconds(fleet) - before < 0.15
+
+
 def peak_mib(node):
     with open(f"/proc/{node.process.pid}/status") as lines:
         return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM")) / 1024
@@ -121,7 +127,8 @@ def main():
             fill(fleet, runs, options.days)
             figures[runs] = {"the agent's start, s": statistics.median(restart_seconds(fleet) for _ in range(3))}
             fleet.start("gpu")
-        time.sleep(2 * FIRST_MS / 1000)  # the first sweep reads all records
+        time.sleep(FIRST_MS / 1000)
+        fleet.until(lambda: is_quiet(fleet), "the first sweep has read all records", 300)
         before = {runs: cpu_seconds(fleet) for runs, fleet in fleets.items()}
         time.sleep(options.idle_seconds)
         for runs, fleet in fleets.items():
