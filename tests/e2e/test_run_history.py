@@ -8,6 +8,7 @@ import shlex
 import signal
 import sys
 import zipfile
+from unittest.mock import ANY
 
 import pytest
 
@@ -129,7 +130,8 @@ def test_a_restart_from_zero_is_announced_and_the_printed_command_goes_back(set_
     assert "warning" not in train(machine, "zero", 2, resume=True)
     before = set_up.snapshots(machine, "zero")
     train(machine, "zero", 0)
-    assert set_up.snapshots(machine, "zero") == before  # an unchanged directory gives no snapshot
+    unchanged = [row | {"generation": ANY} for row in before]  # every attempt raises the required generation
+    assert set_up.snapshots(machine, "zero") == unchanged  # an unchanged directory gives no snapshot
 
     said = train(machine, "zero", 5)
     assert "saved without reading the restored checkpoint" in said

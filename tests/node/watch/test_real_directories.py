@@ -205,8 +205,9 @@ def test_an_unreadable_checkpoint_is_not_taken_for_a_torn_one() -> None:
 def test_a_run_starts_neither_without_saves_of_one_name_nor_in_half_a_restore(tmp_path: Path) -> None:
     resumption = Resumption(tmp_path, "run", tmp_path, 0, False, print)
     rows = [{"snapshot": str(save), "save": save, "checkpoint": "last.ckpt", "available": False} for save in (2, 1)]
-    assert "spore adopt" in _reason_to_wait(rows, "", [])
-    assert not _reason_to_wait(rows[1:], "", [])  # the first save died with its machine
+    assert "spore adopt" in _reason_to_wait(rows, "", [], has_saves=False)
+    assert not _reason_to_wait(rows, "", [], has_saves=True)  # the volume has outlived its machine
+    assert not _reason_to_wait(rows[1:], "", [], has_saves=False)  # the first save died with its machine
     write(tmp_path / "last.ckpt")
     assert resumption._is_intact_locally("last.ckpt")
     write(tmp_path / ".spore-restore/publishing")
