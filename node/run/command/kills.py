@@ -35,6 +35,7 @@ ABRUPT = frozenset({SIGKILL, SIGSEGV, SIGBUS, SIGABRT, SIGILL, SIGFPE})  # no ha
 PROCESSES_MAX = 256  # each needs a descriptor; the topmost ones include the ranks
 SURVEY_SECONDS_MIN = 0.05  # between two readings of /proc
 PAUSE_SECONDS_MIN = 0.001  # between two readings of the events
+PAUSE_SECONDS_MAX = 0.05  # a killed writer's status may be gone after a pause
 IDLE_FACTOR = 20  # either reading takes at most a twentieth of one core
 SURVEY_SECONDS_MAX = 10.0  # a file can be opened and mapped without any event
 EXCEPTION_CODES = (1, 101)  # most languages exit with 1 after an uncaught exception, and Rust with 101
@@ -127,10 +128,11 @@ class KillMonitor:
         for fd in (signal_fd, *event_fds, *pid_by_fd):
             if fd >= 0:
                 poll.register(fd, select.POLLIN)
+        read_at = min(self._next_read_at, time.monotonic() + min(seconds, PAUSE_SECONDS_MAX))
         ready = poll.poll(seconds * 1000)
-        pause_seconds = self._next_read_at - time.monotonic()
+        pause_seconds = read_at - time.monotonic()
         if pause_seconds > 0:  # sleeping before the poll would cost a quiet command a second wake-up
-            time.sleep(min(seconds, pause_seconds))
+            time.sleep(pause_seconds)
             ready = poll.poll(0)
         return [pid_by_fd[fd] for fd, _ in ready if fd in pid_by_fd]
 

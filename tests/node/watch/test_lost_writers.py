@@ -4,6 +4,7 @@ import errno
 import os
 import pickle
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -119,3 +120,22 @@ def test_a_write_between_two_surveys_is_found_after_a_crash(launcher):
     launcher.ask("echo x > a; echo")
     launcher.monitor.finish(False, 1)
     assert launcher.marks() == {"a": Mark.UNWOUND}
+
+
+@pytest.mark.parametrize("event_at", [0.0, 0.04, 0.15])
+def test_a_costly_check_delays_the_next_one_only_briefly(tmp_path, monkeypatch, event_at):
+    monitor = kills.KillMonitor(tmp_path, ())
+    monitor._next_read_at = 10.0
+    passed = []
+
+    def poll(timeout_ms):
+        passed.append(event_at if timeout_ms else 0.0)
+        return []
+
+    poller = SimpleNamespace(register=lambda *_: None, poll=poll)
+    with monkeypatch.context() as patch:
+        patch.setattr(kills, "select", SimpleNamespace(poll=lambda: poller, POLLIN=1))
+        patch.setattr(kills, "time", SimpleNamespace(monotonic=lambda: sum(passed), sleep=passed.append))
+        monitor._await_events(0.2, (), -1)
+    monitor.finish(True, 0)
+    assert sum(passed) == pytest.approx(max(event_at, 0.05))
