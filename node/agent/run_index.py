@@ -6,8 +6,10 @@ few at random, so a wrong one does not last. Only listings, metrics and alerts u
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 RENEWED = 10  # descriptions per listing of all runs, on average
+TURN_SECONDS = 0.005  # that a listing keeps the event loop
 
 
 @dataclass(slots=True)
@@ -39,7 +42,7 @@ class Description:
 
 
 class RunIndex:
-    """Call `names` or `active` before a series of `describe`, and pass every commit to `on_committed`."""
+    """Call `names` or `active` before `describe`, with no `await` between. Pass every commit to `on_committed`."""
 
     def __init__(self, context: AgentContext, health: Callable[[str], RunHealth | None]) -> None:
         self._context = context
@@ -71,6 +74,16 @@ class RunIndex:
             elif self._ended_lease(run):  # otherwise its node may return
                 self._active.discard(run)
         return found
+
+    async def describe_all(self) -> AsyncIterator[Description]:
+        """Describe all runs in name order. Other tasks run meanwhile, and may change the cluster."""
+        until = time.monotonic() + TURN_SECONDS
+        for run in self.names():
+            yield self.describe(run)
+            if time.monotonic() >= until:
+                await asyncio.sleep(0)
+                self._refresh()
+                until = time.monotonic() + TURN_SECONDS
 
     def describe(self, run: str) -> Description:
         known = self._ended.get(run)

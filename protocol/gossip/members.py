@@ -309,8 +309,8 @@ class Membership:
         """Return a value that changes whenever the same rows may give another answer about copies or placement."""
         ctx = self.ctx
         rows = [self.own, *filter(None, map(self.row, self.peers))]
-        members = [(row.node in self.alive, self.is_around(row.node), counts_as(row)) for row in rows]
-        return ctx.fleet, ctx.catalog.resets, ctx.policy_copies(None, ctx.node), members
+        peers = [(node in self.alive, self.is_around(node), self.lacks_streams(node)) for node in self.peers]
+        return ctx.fleet, ctx.catalog.resets, ctx.policy_copies(None, ctx.node), peers, [*map(counts_as, rows)]
 
     def maintains(self, node: NodeId, store: StoreId) -> bool:
         """Whether `node` would retract a lost copy in `store` itself: it is up or briefly down, and has that store."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Callable, Mapping
@@ -91,13 +90,11 @@ class RunsHandler:
                 raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
             return [self._row(health, user)]
         rows: list[RunRow | RunDetails] = []
-        for run in monitor.index.names():
-            described = monitor.index.describe(run)
+        async for described in monitor.index.describe_all():
             if described.health is None:
                 continue
             if described.row is None:
                 described.row = self._row(described.health, None)
-                await asyncio.sleep(0)
             rows.append(described.row)
         return rows
 

@@ -1,10 +1,12 @@
 """Ended runs are described once, until one of their rows or the cluster changes."""
 
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
 from node.agent import run_index
+from node.api.handlers.runs import RunsHandler
 from protocol import events as e
 from protocol.runs.health import RECENT_MS, Protection, health_of
 from protocol.streams.lease_record import LEASES
@@ -74,3 +76,26 @@ def test_a_description_that_has_missed_a_commit_is_renewed(listing, monkeypatch)
     listing.bench.effects.clear()
     monkeypatch.undo()
     assert listing.health().state == "failed"
+
+
+def test_a_holder_that_was_back_only_during_a_listing_does_not_count_later(listing, monkeypatch):
+    def lose_holder():
+        listing.bench.loses("gamma")
+        listing.bench.tick(3_600_000)
+
+    monkeypatch.setattr(run_index, "TURN_SECONDS", 0.0)
+    monkeypatch.setattr(RunsHandler, "_row", lambda *_: {})
+    protected = listing.health()
+    listing.post(e.Declare(0, LEASES + "first", (("state", "running"),)))
+    index = run_index.RunIndex(listing.bench, lambda run: protected if run == "first" else health_of(listing.view, run))
+    lose_holder()
+    request = RunsHandler(SimpleNamespace(run_monitor=SimpleNamespace(index=index)), dict).runs()
+    request.send(None)
+    listing.bench.connect("gamma")
+    with suppress(StopIteration):
+        while True:
+            request.send(None)
+    assert index.describe("run7").health == protected
+    lose_holder()
+    index.names()
+    assert index.describe("run7").health.protection is not Protection.PROTECTED

@@ -7,6 +7,7 @@ from protocol import events as e
 from protocol.alerts import records
 from protocol.alerts.values import Alert, Event
 from protocol.composites import Position, part_name
+from protocol.gossip.capabilities import FEATURES, declared
 from protocol.maintenance import sweep
 from protocol.maintenance.settled_pages import REST_SWEEPS
 from tests.support.cores import Bench, holding, only, record
@@ -73,6 +74,13 @@ def test_a_part_that_has_lost_a_copy_is_read_in_every_sweep(alpha):
 )
 def test_a_change_of_the_cluster_has_everything_read(alpha, change):
     change(alpha)
+    assert swept(alpha) >= {*PARTS}
+
+
+def test_a_member_that_can_store_parts_after_its_upgrade_has_everything_read(alpha):
+    alpha.done(declared("beta", ()))
+    swept(alpha)
+    alpha.done(declared("beta", FEATURES))
     assert swept(alpha) >= {*PARTS}
 
 
