@@ -63,8 +63,8 @@ LogEvent = Literal[
     "run_finished",  # The files of a run whose command had succeeded became safe after `spore run` had exited.
     "snapshot_protected",  # The snapshot before a regression is kept for seven days.
     "snapshot_released",  # A protected snapshot has lost its place to better ones.
-    # A snapshot was deleted, and by which rule. A live database logs counts, at most hourly. It is a debug event if a
-    # kept one differs only in logs.
+    # A snapshot was deleted, and by which rule. Databases and watches without checkpoints log hourly counts. It is a
+    # debug event if a kept one differs only in logs.
     "snapshot_retired",
     "save_refused",  # Full holders or a quota refuse the newest save, and no history may give way.
     "watch_deleted",  # `spore rm` deleted the snapshots of a directory that is still watched here.

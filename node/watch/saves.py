@@ -62,7 +62,7 @@ class Save:
     is_new_directory: bool = False
     files: dict[str, os.stat_result] = field(default_factory=dict)
     folders: list[Entry] = field(default_factory=list)  # the new directory, and those in it
-    members: tuple[Save, ...] = ()  # of a mixed save: its steps, oldest first, and then its overwritten files
+    members: tuple[Save, ...] = ()  # a mixed save's steps, oldest first, and then its overwritten files
     missing_half: str = ""  # the pattern of a file in the half that has yet to be written
 
     @property
