@@ -351,6 +351,6 @@ def test_a_call_that_fails_loses_nothing_and_the_next_acceptance_works(tmp_path:
 def test_a_disk_error_message_says_what_to_do(tmp_path: Path) -> None:
     failing = FailingFiles(PlainFiles(), verbs={"pwrite"}, at=1, code=errno.ENOSPC)
     bench = Bench(tmp_path, failing)
-    bench.write(PATH, BIG)
-    with pytest.raises(StorageFailedError, match=r"^cannot accept games/1.db: the disk is full; free some space$"):
-        bench.blobstore.accept_file(PATH)
+    message = r"^cannot store the content of a put: the disk is full; free some space$"
+    with pytest.raises(StorageFailedError, match=message):  # a file would be linked instead; see test_quotas.py
+        bench.blobstore.accept_bytes(BIG)
