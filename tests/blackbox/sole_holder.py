@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,8 @@ class Home:
         self.mount(self.volume)
         self.start(days=0)
         self.train(RUN)
+        self.output = self.read_output()
+        assert "fingerprint" in self.output
         self.machine.stop()
 
     def mount(self, volume: Path) -> None:
@@ -91,6 +94,9 @@ class Home:
         self.machine.spore("restore", run, target)
         return [trainer.fingerprint(path.read_bytes()) for path in trainer.weights_in(target)] == [self.saves[run]]
 
+    def read_output(self) -> str:
+        return self.machine.spore("logs", RUN, "--all").stdout
+
     def expect_at_risk(self, run: str = RUN) -> None:
         self.until(lambda: f"{run} is at risk" in self.machine.spore("risk").stdout, "`risk` lists the run")
         assert self.ask("runs", run)["protection"] == "at_risk"
@@ -105,9 +111,18 @@ class Home:
             self.until(lambda run=run: self.restores(run), f"{run} is restored")
         self.until(lambda: {row["protection"] for row in self.ask("runs")} == {"protected"}, "the copies count")
         self.until(lambda: not self.ask("status")["store"]["lacks_data"], "the alert ends")
+        self.until(lambda: self.read_output().startswith(self.output), "the output is complete")
 
     def stored(self) -> set[str]:
-        return set(os.listdir(self.volume / ".spore/versions"))
+        """Return the stored files, except the output's. Its last segment replaces the others, now or days later."""
+        return {file.name for file in self.volume.glob(".spore/versions/*") if not _is_output_segment(file)}
+
+
+def _is_output_segment(file: Path) -> bool:
+    try:
+        return zlib.decompress(file.read_bytes()).startswith(b'{"start": ')
+    except zlib.error:
+        return False
 
 
 def mount_late(home: Home) -> None:
