@@ -283,15 +283,19 @@ class Agent(AgentContext):
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_replaced_versions(self)
         await self.absent_content.open(missing)
-        await self._clean_up(written if self._recovered_all else [])
+        imported = [name for name in self.catalog.covered() if self.catalog.is_own(name) and name not in written]
+        if self._recovered_all:
+            await self._clean_up(written, imported)
+        else:
+            await self._clean_up([], [])
 
-    async def _clean_up(self, journals: list[str]) -> None:
+    async def _clean_up(self, journals: list[str], imported: list[str]) -> None:
         """Remove what a crash has left. Without `journals`, the manifest and the WAL may not know all of the root."""
         knows_root = bool(journals) and not self.manifest.fact(REBUILT)
         freed = await self.in_thread(self.blobstore.sweep, True, knows_root)
         logged = {entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline)}
         leftovers = Leftovers(self)
-        await self.in_thread(leftovers.resolve, journals, logged)
+        await self.in_thread(leftovers.resolve, journals, imported, logged)
         self.blobstore.trees.places.on_private = leftovers.note_arrival
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of leftover partial transfers were deleted"))

@@ -3,6 +3,8 @@
 A file is a leftover only if this manifest has handled it. Either its journal has the file's removal, so the crash came
 just before the unlink, or only `DIR/arrivals` names it, so it came just before the commit. Any other file may be the
 last copy. In particular, a root that was rolled back lists retired saves, and lacks those that replaced them.
+
+The removals in the intact journal of a lost manifest count too. Its arrivals do not: it may have committed them.
 """
 
 from __future__ import annotations
@@ -42,11 +44,11 @@ class Leftovers:
                 file.truncate(0)
             file.write(f"{path}\n")
 
-    def resolve(self, journals: Collection[str], logged: Collection[str]) -> None:
-        """`journals` are those that this manifest has written into this root, and `logged` are the paths in the WAL."""
+    def resolve(self, journals: Collection[str], imported: Collection[str], logged: Collection[str]) -> None:
+        """This manifest wrote `journals`, and `imported` this node's others. `logged` are the paths in the WAL."""
         context = self._context
         unplaced = {path: digest for path, digest in self._unplaced() if path not in logged}
-        handled = self._handled(journals) if unplaced and journals else ()
+        handled = self._handled(journals, imported) if unplaced else ()
         unknown = 0
         for path, digest in unplaced.items():
             is_recorded = context.manifest.thread_catalog.sharers(digest)
@@ -80,15 +82,18 @@ class Leftovers:
                 if facts and facts[1] in owners and not self._context.blobstore.place_at(path):
                     yield path, facts[0]
 
-    def _handled(self, journals: Collection[str]) -> set[object]:
+    def _handled(self, journals: Collection[str], imported: Collection[str]) -> set[object]:
         paths: set[object] = set()
         listed: set[str] = set()
-        for name in journals:
+        for name in (*journals, *imported):
             journal, _ = read_journal(self._context.store.root, name)
+            if journal.has_lost_lines:
+                return set()  # a lost line may list any file
             paths.update(journal.serials)
             listed.update(journal.files)
-        with suppress(OSError):
-            paths.update(self._arrivals.read_text(errors="replace").splitlines())
+        if journals:
+            with suppress(OSError):
+                paths.update(self._arrivals.read_text(errors="replace").splitlines())
         return paths - listed
 
     def _place(self, path: str, digest: Digest) -> Place:

@@ -6,8 +6,10 @@ import errno
 import itertools
 import json
 import os
+import re
 import shutil
 import sqlite3
+import subprocess
 import tempfile
 import threading
 import time
@@ -29,6 +31,7 @@ SHARED_MODEL = "models/best.pth"  # every user saves this path
 CHECKPOINTS_KEPT = 2
 LINE_BYTES = 64  # divides the page size, so that a full disk never cuts a line of the log
 WAIT_SECONDS = 2  # short, because a refusal during a fault is a valid answer
+UNKNOWN_CONTENT = re.compile(r"(\.spore/\w+/[0-9a-f]{64}\S*)\s+0 B\s+is content that the manifest does not know")
 PAUSE_SECONDS = 0.5  # the mean time between two operations
 SQLITE_WITHOUT_SPACE = ("SQLITE_FULL", "SQLITE_IOERR")
 
@@ -53,6 +56,7 @@ class User:
         self.lock = threading.RLock()
         self.failed_writes = 0
         self.manifest_lost = False  # from the damage until the next yes of `safe`
+        self._stored_at_damage: set[Path] = set()
         self._cluster, self._oracle = cluster, cluster.oracle
         self._random = Random(f"{seed}/{machine.label}")
         self._numbers = itertools.count(1)
@@ -316,10 +320,21 @@ class User:
             self._acknowledge([*written, *self._unconfirmed_puts], "safe")
             self.project.acknowledge("safe")
             self._unconfirmed_puts, self._unconfirmed_removals = [], []
+        else:
+            self._delete_unknown_content(result)
         return result
+
+    def _delete_unknown_content(self, refusal: Result) -> None:
+        """Follow the advice of `safe` for a file that was on its way when a kill also destroyed the node's records."""
+        for name in UNKNOWN_CONTENT.findall(refusal.stdout + refusal.stderr):
+            file = self.machine.root / name
+            if file in self._stored_at_damage:
+                log.info("deleting %s, which the manifest does not know", file)
+                subprocess.run(["rm", "-rf", file], check=True)
 
     def forget_unconfirmed(self) -> None:
         """Stop relying on commands whose only record may have been in a log or manifest that is now damaged."""
+        self._stored_at_damage.update(self.machine.root.glob(".spore/*/*"))
         for name in self._unconfirmed_removals:
             self._oracle.possibly_deleted(name)
         self._unconfirmed_puts, self._unconfirmed_removals = [], []

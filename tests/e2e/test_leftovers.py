@@ -12,8 +12,17 @@ from tests.support.agents import GENEROUS_SECONDS, logged, running
 from tests.support.trees import write
 
 
-@pytest.mark.parametrize("crash", ["before the unlink", "before the commit", "none: the root was rolled back"])
-def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, crash):
+@pytest.mark.parametrize(
+    ("crash", "loses_manifest", "is_kept"),
+    [
+        ("before the unlink", False, False),
+        ("before the unlink", True, False),
+        ("before the commit", False, False),
+        ("before the commit", True, True),
+        ("none: the root was rolled back", False, True),
+    ],
+)
+def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, crash, loses_manifest, is_kept):
     write(tmp_path / "notes/plan", os.urandom(200_000))
     with running({"home": {}, "gpu": {"excluded": True}}) as fleet:
         home = fleet.nodes["home"]
@@ -31,12 +40,15 @@ def test_only_a_file_that_this_manifest_has_handled_is_a_leftover(tmp_path, cras
             (home.folder / ARRIVALS).unlink()
             removal = encode_line(1_000_000, file_entry(str(leftover.relative_to(home.root))))
             for journal in home.root.glob(".spore/catalog/*"):
-                journal.write_bytes(journal.read_bytes() + removal)
+                lines = journal.read_bytes().splitlines(keepends=True)
+                journal.write_bytes(b"".join(line for line in lines if leftover.name.encode() not in line) + removal)
         elif crash == "before the commit":
             for journal in home.root.glob(".spore/catalog/*"):
                 lines = journal.read_text().splitlines(keepends=True)
                 journal.write_text("".join(line for line in lines if leftover.name not in line))
+        if loses_manifest:
+            for file in home.folder.glob("manifest.db*"):
+                file.unlink()
         fleet.start("home")
-        is_kept = crash.startswith("none")
         assert (leftover.exists(), unknown.exists()) == (is_kept, True)
         logged(fleet, "home", "root_not_imported", f"has {1 + is_kept} stored files")
