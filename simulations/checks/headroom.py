@@ -16,7 +16,7 @@ class TrainerDisk:
     save_bytes: int
     written_bytes: int = 0  # of the save that is being written
     deleted: set[Digest] = field(default_factory=set)  # the files that the trainer has deleted or replaced
-    surplus: set[Digest] = field(default_factory=set)  # those that were deleted when the node kept more than one save
+    surplus: set[Digest] = field(default_factory=set)  # those beyond the one deleted save that the node must keep
 
     def may_give_up(self, place: Place, free_bytes: int) -> bool:
         """Whether the trainer has deleted this file, and needs its space."""

@@ -106,6 +106,12 @@ def test_the_oracle_reports_a_save_that_is_given_up_although_the_next_one_fits(m
     assert any("removed the last copy" in violation for violation in outcome.violations)
 
 
+def test_the_oracle_reports_a_node_that_gives_up_the_save_that_it_is_uploading(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(held_saves, "beyond_allowance", lambda saves, *_: headroom.in_order(saves)[1:])
+    outcome = OneHost(replace(SMALL_MODEL, saves=3, interval_ms=15_000, disk_saves=6)).run()
+    assert any("removed the last copy" in violation for violation in outcome.violations)
+
+
 def test_the_oracle_lets_only_a_deleted_save_give_way() -> None:
     trainer = TrainerDisk(8 * GB, deleted={digest(1)})
     assert [trainer.may_give_up(private(1), free_bytes) for free_bytes in (9 * GB - 1, 9 * GB)] == [True, False]

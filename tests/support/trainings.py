@@ -86,10 +86,11 @@ class Outcome:
 class Volume:
     """A host's disk, with its trainer's files."""
 
-    def __init__(self, node: SimNode, training: Training) -> None:
+    def __init__(self, node: SimNode, training: Training, holders: list[SimNode]) -> None:
         self.node, self.share_bytes = node, training.share_bytes
+        self._holders = holders
         self.files: dict[Digest, int] = {}
-        self._deleted: dict[Digest, int] = {}
+        self._deleted: list[dict[Digest, int]] = []  # the saves, oldest first
         self.hidden_bytes = 10**15 if training.has_hidden_quota else 0
         self.truth = node.env.oracle.trainers[node.name] = TrainerDisk(training.share_bytes)
         node.store.capacity_bytes = int(training.disk_saves * training.share_bytes)
@@ -105,7 +106,7 @@ class Volume:
             yield 200
         self.node.store.by_user |= dict.fromkeys(self.files, self.node.env.schedule.now_ms)
         self.truth.deleted.update(self.files)
-        self._deleted |= self.files
+        self._deleted.append(self.files)
         self.files, self.truth.written_bytes = files, 0
 
     def measure(self) -> None:
@@ -115,9 +116,17 @@ class Volume:
         store.other_bytes = self.truth.written_bytes + unlinked_bytes
         held = tuple(place for place in node.core.held_saves.files() if place.digest not in self.files)
         free_bytes = store.free_bytes() - node.core.ctx.routing.min_free_bytes + self.hidden_bytes
-        if sum(size for digest, size in self._deleted.items() if store.holds(digest)) > self.share_bytes:
-            self.truth.surplus.update(self._deleted)
+        self.truth.surplus.update(self._surplus())
         node.handle(VolumeMeasured(0, free_bytes, self.share_bytes, held, has_watch=True))
+
+    def _surplus(self) -> list[Digest]:
+        """Return the files of the deleted saves but one: the oldest that is being uploaded, or else the newest."""
+        held = [save for save in self._deleted if any(map(self.node.store.holds, save))]
+        if len(held) < 2:
+            return []
+        arriving = {digest for holder in self._holders for digest in holder.blobstore.staged}
+        staying = next((save for save in held if arriving.intersection(save)), held[-1])
+        return [digest for save in held if save is not staying for digest in save]
 
 
 class Cluster(ABC):
@@ -128,7 +137,7 @@ class Cluster(ABC):
         self.world = world = _world_for(training, seed)
         self.nodes = [*world.nodes.values(), *world.guests.values()]
         self.holders, self.hosts = self.nodes[: training.holders], self.nodes[training.holders :]
-        self.volumes = [Volume(node, training) for node in self.hosts]
+        self.volumes = [Volume(node, training, self.holders) for node in self.hosts]
         self.skipped_ms = 0
 
     @property
