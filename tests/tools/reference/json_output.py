@@ -17,7 +17,7 @@ also their [conventions](stability.md#json). An optional field ends in `?`. Each
 stable [error code](error-codes.md) beside it in `why_code`, which the tables omit."""
 OTHER_EXIT_CODES = """\
 The agent has [its own rules](preemption.md#the-agents-exit-code), and so has
-[`spore run`](../guides/runs.md#exit-codes)."""
+[`spore run`](runs.md#exit-codes)."""
 DECLARATION = re.compile(r"JSON(?: with (.*))?: (.*)")
 
 
