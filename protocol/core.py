@@ -325,7 +325,7 @@ class NodeCore:
     def _on_catch_up(self, event: e.CatchUp) -> None:
         for node in event.dial:
             self.members.connect(node)
-        self.anti_entropy.catch_up(event.since_ms)
+        self.anti_entropy.catch_up(event.since_ms, event.run)
 
     def _on_timer(self, event: e.Timer) -> None:
         """Dispatch a timer. `PLAN` needs no handler, because `handle` steps the evacuation after every event."""

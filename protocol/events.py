@@ -149,6 +149,7 @@ class CatchUp:
 
     dial: tuple[NodeId, ...] = ()  # the nodes to connect to, so that a later comparison includes them
     since_ms: int | None = None  # a guest skips the members that have answered since then, as a listing is expensive
+    run: str = ""  # a guest then lists only this run and the records that describe the cluster
 
 
 @dataclass(frozen=True, slots=True)

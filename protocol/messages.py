@@ -53,6 +53,7 @@ from protocol.values import (
 
 TableRow = tuple[Any, ...]  # a record or a holding with the columns of the manifest, in their order
 BEFORE_HOLDINGS, BEFORE_RECORDS = HoldingKey(b"", "", b""), RecordKey("", 0, "")  # where the tables begin
+LISTED_RUNS_MAX = 8  # in a `ScopeWanted`; each costs the member several scans
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +312,7 @@ class ScopeWanted:
 
     first: bool
     follow: bool = False
+    runs: tuple[str, ...] = ()  # limits the listing to these runs and the cluster's records; 0.4.0 lists everything
 
 
 @dataclass(frozen=True, slots=True)

@@ -208,6 +208,15 @@ class Access:
                 ranges.append((found[prefix], prefix))
         return ranges
 
+    def prefixes_of(self, runs: Iterable[str]) -> list[tuple[str, str]]:
+        """Return prefixes like `prefixes`, for the records of some runs and those that describe the cluster."""
+        folders = [_QUOTA, *_PUBLIC]
+        leases = []
+        for run in runs:
+            folders += [f"{wrapper}{WATCH_KIND}/{run}/" for wrapper in (*_DATA, _RETIRED, _HELD, _DELETED)]
+            leases += [(wrapper + WATCH_KIND, f"{wrapper}{WATCH_KIND}/{run}") for wrapper in _RUNS]
+        return [(folder[:-1], folder) for folder in folders] + leases
+
     def _split(self, visible: str) -> tuple[Kind | None, str]:
         kind, _, path = visible.partition("/")
         return self.fleet.kind(kind), path

@@ -93,12 +93,12 @@ class RunLeases:
         lease = self.lease(run)
         return lease.origin if lease is not None and self.state(lease) == RUNNING else ""
 
-    async def caught_up(self, seconds: float) -> bool:
-        """Wait until this node has all the records that enough peers had when this call began."""
+    async def caught_up(self, run: str, seconds: float) -> bool:
+        """Wait until this node has all the records of a run that enough peers had when this call began."""
         since_ms = self._timer.now_ms()
-        procedure = catch_up_with_listings(self._view, self._timer, int(seconds * 1000))
+        procedure = catch_up_with_listings(self._view, self._timer, int(seconds * 1000), run)
         self._has_caught_up = await self._execute(procedure)
-        self.was_listing = not self._has_caught_up and self._view.is_listing(since_ms)
+        self.was_listing = not self._has_caught_up and self._view.is_listing(since_ms, run)
         return self._has_caught_up
 
     def absent(self) -> list[NodeId]:

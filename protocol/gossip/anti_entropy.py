@@ -97,13 +97,13 @@ class AntiEntropy:
         receiving = self.is_receiving_backlog() or self.tables.is_reading()
         return receiving or not self.larger_peers.isdisjoint(self.members.alive)
 
-    def catch_up(self, since_ms: int | None = None) -> None:
+    def catch_up(self, since_ms: int | None = None, run: str = "") -> None:
         """Request every connected peer's sketch, so that `level_with` has an answer after one round trip."""
         self._hurry_until_ms = self.ctx.now_ms + CATCH_UP_MS
         for peer in self.members.sessions:
             self.ctx.send(peer, m.CellsWanted(PREFIX_CELLS))
 
-    def is_listing(self, since_ms: int) -> bool:
+    def is_listing(self, since_ms: int, run: str = "") -> bool:
         """Whether a peer that is not yet in `level_with` is still sending a listing. Only a guest receives those."""
         return False
 
@@ -111,7 +111,7 @@ class AntiEntropy:
         """Whether a recent `catch_up` still causes extra comparisons."""
         return now_ms < self._hurry_until_ms
 
-    def level_with(self, since_ms: int) -> set[NodeId]:
+    def level_with(self, since_ms: int, run: str = "") -> set[NodeId]:
         """Return the connected peers of which we have every row that they had at some time after `since_ms`."""
         return {peer for peer in self.members.sessions if self._level_ms.get(peer, -1) >= since_ms}
 

@@ -329,7 +329,9 @@ class Gateway:
         """Begin or continue a listing. The guest asks for each page, so it gets no more than it can commit."""
         if message.first and guest.listing is None:
             guest.follows = guest.follows or message.follow
-            guest.listing = Walk(self._access(guest).prefixes(), partial(self._send_page, guest))
+            access = self._access(guest)
+            prefixes = access.prefixes_of(message.runs) if message.runs else access.prefixes()
+            guest.listing = Walk(prefixes, partial(self._send_page, guest))
             self._send(guest, Rows(members=self.ctx.catalog.members()))
             self._send_claims(guest, self._claims().values())
         if guest.listing is not None:

@@ -1,13 +1,15 @@
 """A guest's side of its sessions with members. It replaces anti-entropy, because a guest has only a part of the rows.
 
 The guest keeps sessions with a few members, and follows two of them: each lists the scope once and then sends every
-change. Members enforce the scope. `screen` only saves sending what they would ignore.
+change. Before a decision about a run, every connected member lists that run again.
+
+Members enforce the scope. `screen` only saves sending what they would ignore.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
@@ -34,14 +36,21 @@ _AWAITED = (HELD, DELETED, LEASES, CLAIMS)  # a procedure waits until members ha
 _SENT = (m.ScopeWanted, m.Offer, m.Unreachable, m.Confirm, m.Farewell, m.Goodbye)  # besides rows
 
 
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    asked_ms: int
+    runs: tuple[str, ...]  # empty for the whole scope
+
+
 class GuestLink(AntiEntropy):
     def __init__(self, ctx: Context, members: Membership, random: Random, walks: Walks, scope: GuestScope) -> None:
         super().__init__(ctx, members, random)
         self.walks = walks
         self.scope = scope
         self._followed: dict[NodeId, int] = {}  # when each is listed again
-        self._listing: dict[NodeId, int] = {}  # when each listing in progress was requested
-        self._listed: dict[NodeId, int] = {}  # when each member's last complete listing was requested
+        self._listing: dict[NodeId, _Listing] = {}  # in progress
+        self._wanted: dict[NodeId, set[str]] = {}  # the runs for each member's next listing; "" is the whole scope
+        self._listed: dict[NodeId, dict[str, int]] = {}  # when the last complete listing of each of those was requested
         self._advanced_ms: dict[NodeId, int] = {}  # the last request or arrival of rows in each member's listing
         self._confirmed: dict[NodeId, dict[str, Hlc]] = {}  # this guest's records under `_AWAITED` that each member has
         self._heartbeat_ms = 0
@@ -64,24 +73,25 @@ class GuestLink(AntiEntropy):
     def is_receiving_backlog(self) -> bool:
         return not self._listed
 
-    def catch_up(self, since_ms: int | None = None) -> None:
-        peers = sorted(self.members.sessions) if since_ms is None else self._unanswered(since_ms)
+    def catch_up(self, since_ms: int | None = None, run: str = "") -> None:
+        peers = sorted(self.members.sessions) if since_ms is None else self._unanswered(since_ms, run)
         for peer in peers:
-            self._list(peer)
+            self._list(peer, run.partition("/")[0])  # without the seat
 
-    def is_listing(self, since_ms: int) -> bool:
+    def is_listing(self, since_ms: int, run: str = "") -> bool:
         """Whether the listing of a member that has not answered since `since_ms` has advanced within `STALLED_MS`.
 
         That includes a listing that began too early and has just ended, because the next `catch_up` repeats it.
         """
-        advanced_ms = [self._advanced_ms.get(peer, 0) for peer in self._unanswered(since_ms)]
+        advanced_ms = [self._advanced_ms.get(peer, 0) for peer in self._unanswered(since_ms, run)]
         return any(self.ctx.now_ms - each < STALLED_MS for each in advanced_ms)
 
-    def _unanswered(self, since_ms: int) -> list[NodeId]:
-        return sorted(self.members.sessions.keys() - self.level_with(since_ms))
+    def _unanswered(self, since_ms: int, run: str) -> list[NodeId]:
+        return sorted(self.members.sessions.keys() - self.level_with(since_ms, run))
 
-    def level_with(self, since_ms: int) -> set[NodeId]:
-        return {peer for peer, asked_ms in self._listed.items() if asked_ms >= since_ms}
+    def level_with(self, since_ms: int, run: str = "") -> set[NodeId]:
+        name = run.partition("/")[0]
+        return {peer for peer, asked_ms in self._listed.items() if asked_ms.get(name, asked_ms.get("", -1)) >= since_ms}
 
     def peers_with(self, records: Collection[Record], since_ms: int) -> set[NodeId]:
         """Return the members that have listed these holds, deletions, leases or claims of this guest."""
@@ -104,7 +114,7 @@ class GuestLink(AntiEntropy):
         members = self.members
         for node in self._homes():
             members.connect(node)
-        for state in (self._followed, self._listing, self._confirmed):
+        for state in (self._followed, self._listing, self._wanted, self._confirmed):
             for peer in [peer for peer in state if peer not in members.sessions]:
                 del state[peer]
         self._follow()
@@ -135,10 +145,16 @@ class GuestLink(AntiEntropy):
                 self._list(peer)
                 self.walks.advance(Walk(self.access.prefixes(write_only=True), partial(self._resend, peer)))
 
-    def _list(self, peer: NodeId) -> None:
-        if peer not in self._listing:
-            self._listing[peer] = self.ctx.now_ms
-            self._ask_for_page(peer, m.ScopeWanted(first=True, follow=peer in self._followed))
+    def _list(self, peer: NodeId, run: str = "") -> None:
+        """Begin a listing unless one is in progress. It covers the requests that came during the previous one."""
+        wanted = self._wanted[peer] = {run, *self._wanted.get(peer, ())}
+        if peer in self._listing:
+            return
+        del self._wanted[peer]
+        needs_all = not self._listed or "" in wanted or len(wanted) > m.LISTED_RUNS_MAX
+        runs = () if needs_all else tuple(sorted(wanted))
+        self._listing[peer] = _Listing(self.ctx.now_ms, runs)
+        self._ask_for_page(peer, m.ScopeWanted(first=True, follow=peer in self._followed, runs=runs))
 
     def _ask_for_page(self, peer: NodeId, request: m.ScopeWanted) -> None:
         self._advanced_ms[peer] = self.ctx.now_ms
@@ -154,17 +170,21 @@ class GuestLink(AntiEntropy):
 
     def on_page(self, peer: NodeId, page: m.ScopePage) -> None:
         """Ask for the next page of a listing, or end it, once the rows before this message are committed."""
-        asked_ms = self._listing.get(peer)
+        listing = self._listing.get(peer)
 
         def committed() -> None:
-            if asked_ms is None or self._listing.get(peer) != asked_ms:
+            if listing is None or self._listing.get(peer) is not listing:
                 return
             if page.more:
                 self._ask_for_page(peer, m.ScopeWanted(first=False))
                 return
-            self._listed[peer] = self._listing.pop(peer)
+            del self._listing[peer]
+            if listing.runs:
+                self._listed[peer] = self._listed.get(peer, {}) | dict.fromkeys(listing.runs, listing.asked_ms)
+                return
+            self._listed[peer] = {"": listing.asked_ms}
             if self._followed.get(peer):
-                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * (self.ctx.now_ms - asked_ms))
+                pause_ms = max(RELIST_MS_MIN, RELIST_SHARE * (self.ctx.now_ms - listing.asked_ms))
                 self._followed[peer] = self.ctx.now_ms + pause_ms
 
         self.ctx.commit(Batch(), committed, lambda error: self.ctx.emit(f.Hangup(peer, "this guest's disk failed")))

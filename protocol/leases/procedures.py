@@ -44,16 +44,21 @@ def declare(event: Declare) -> Procedure[Record]:
     return record
 
 
-def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: int = STRAGGLERS_MS) -> Procedure[bool]:
-    """Wait until this node has all the records that enough peers have now. Returns False if that takes too long."""
+def catch_up(
+    view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: int = STRAGGLERS_MS, run: str = ""
+) -> Procedure[bool]:
+    """Wait until this node has all the records that enough peers have now. Returns False if that takes too long.
+
+    A caller that reads the records of only one `run` names it, so that a guest need not list its whole scope.
+    """
     since_ms, began_ms = timer.now_ms(), timer.elapsed_ms()
     probe_at_ms, pause_ms = began_ms, PROBE_MS_MIN
     while True:
         if timer.elapsed_ms() >= probe_at_ms:
-            yield CatchUp(since_ms=since_ms)
+            yield CatchUp(since_ms=since_ms, run=run)
             probe_at_ms = timer.elapsed_ms() + pause_ms
             pause_ms = min(PROBE_MS_MAX, pause_ms * 3 // 2) if view.members.sessions else PROBE_MS_MIN
-        answered = view.level_with(since_ms)
+        answered = view.level_with(since_ms, run)
         waited_ms = timer.elapsed_ms() - began_ms
         has_all = answered.issuperset(view.members.sessions) or waited_ms > stragglers_ms
         if has_all and Quorum.of(view).has_caught_up(answered):
@@ -63,27 +68,27 @@ def catch_up(view: StreamView, timer: Timer, patience_ms: int, stragglers_ms: in
         yield timer.poll_ms
 
 
-def catch_up_with_listings(view: StreamView, timer: Timer, patience_ms: int) -> Procedure[bool]:
+def catch_up_with_listings(view: StreamView, timer: Timer, patience_ms: int, run: str = "") -> Procedure[bool]:
     """Catch up, and on a guest go on waiting while the members' listings arrive."""
     since_ms = timer.now_ms()
-    if (yield from catch_up(view, timer, patience_ms)):
+    if (yield from catch_up(view, timer, patience_ms, run=run)):
         return True
-    return (yield from await_listings(view, timer, since_ms, lambda answered: Quorum.of(view).has_caught_up(answered)))
+    return (yield from await_listings(view, timer, since_ms, lambda peers: Quorum.of(view).has_caught_up(peers), run))
 
 
 def await_listings(
-    view: StreamView, timer: Timer, since_ms: int, is_enough: Callable[[set[NodeId]], bool]
+    view: StreamView, timer: Timer, since_ms: int, is_enough: Callable[[set[NodeId]], bool], run: str = ""
 ) -> Procedure[bool]:
     """Extend a guest's wait for the members' records, which has ended without enough answers. A member returns at once.
 
-    A guest catches up by listing its whole scope, page by page, which can take longer than any fixed wait.
+    A guest catches up by listing its scope, page by page, which can take longer than any fixed wait.
     """
     if view.ctx.scope is None:
         return False
     deadline_ms = timer.elapsed_ms() + LISTINGS_MS_MAX
-    while timer.elapsed_ms() < deadline_ms and view.is_listing(since_ms):
-        if is_enough(view.level_with(since_ms)):
+    while timer.elapsed_ms() < deadline_ms and view.is_listing(since_ms, run):
+        if is_enough(view.level_with(since_ms, run)):
             return True
-        yield CatchUp(since_ms=since_ms)  # a listing that began too early may just have ended
+        yield CatchUp(since_ms=since_ms, run=run)  # a listing that began too early may just have ended
         yield timer.poll_ms
-    return is_enough(view.level_with(since_ms))
+    return is_enough(view.level_with(since_ms, run))

@@ -79,7 +79,7 @@ def _displace(
     view: StreamView, timer: Timer, run: str, token: str, lease: Lease
 ) -> Procedure[Granted | LiveElsewhere | Overtaken | NoMajority]:
     """Replace a silent writer on another node. That needs a majority, because this node may be the one cut off."""
-    if not (yield from _reach_majority(view, timer)):
+    if not (yield from _reach_majority(view, timer, run)):
         return NoMajority()
     newest = leases.current_lease(view.ctx, run)
     if newest is not None and newest != lease and newest.state != INTERRUPTED:
@@ -91,7 +91,9 @@ def _displace(
     return outcome
 
 
-def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0, names: Sequence[str] = ()) -> Procedure[bool]:
+def _reach_majority(
+    view: StreamView, timer: Timer, run: str, for_all_ms: int = 0, names: Sequence[str] = ()
+) -> Procedure[bool]:
     """Wait until a majority has answered, and up to `for_all_ms` for the other persistent nodes.
 
     A peer counts only once it has this node's records with these `names`. One whose disk takes no writes still answers.
@@ -103,17 +105,17 @@ def _reach_majority(view: StreamView, timer: Timer, for_all_ms: int = 0, names: 
         own = [record for record in map(view.ctx.current, names) if record and record.origin == view.ctx.node]
         return answered & view.peers_with(own, since_ms + 1) if own else answered
 
-    yield CatchUp(Quorum.of(view).to_dial(), since_ms)
-    while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms())):
-        quorum, answered = Quorum.of(view), view.level_with(since_ms)
+    yield CatchUp(Quorum.of(view).to_dial(), since_ms, run)
+    while (yield from catch_up(view, timer, deadline_ms - timer.elapsed_ms(), run=run)):
+        quorum, answered = Quorum.of(view), view.level_with(since_ms, run)
         waits_for_all = timer.elapsed_ms() < all_deadline_ms and quorum.expects_more_answers(answered)
         if quorum.may_start_term(informed(answered)) and not waits_for_all:
             return True
         if timer.elapsed_ms() >= deadline_ms:
             break
-        yield CatchUp(Quorum.of(view).to_dial(), since_ms)
+        yield CatchUp(Quorum.of(view).to_dial(), since_ms, run)
         yield timer.poll_ms
-    return (yield from await_listings(view, timer, since_ms, lambda answered: _is_majority(view, informed(answered))))
+    return (yield from await_listings(view, timer, since_ms, lambda peers: _is_majority(view, informed(peers)), run))
 
 
 def _is_majority(view: StreamView, answered: set[NodeId]) -> bool:
@@ -175,7 +177,7 @@ def _start_term(
     view: StreamView, timer: Timer, run: str, token: str, for_all_ms: int
 ) -> Procedure[Granted | Overtaken]:
     """Start the announced term once a majority has stored the announcement."""
-    has_majority = yield from _reach_majority(view, timer, for_all_ms, (LEASES + run, CLAIMS + run))
+    has_majority = yield from _reach_majority(view, timer, run, for_all_ms, (LEASES + run, CLAIMS + run))
     lease = leases.current_lease(view.ctx, run)
     if lease is None or lease.token != token:
         return Overtaken()
@@ -188,9 +190,9 @@ def _start_term(
 def conclude(view: StreamView, timer: Timer, run: str, token: str, forced: bool) -> Procedure[Reason]:
     """Return why another attempt may have replaced this one, whose durable snapshot is otherwise safe."""
     since_ms = timer.now_ms()
-    is_informed = yield from _hear_of_successor(view, timer, (CONCLUDE_MS,) if forced else CONCLUDE_WAITS_MS)
+    is_informed = yield from _hear_of_successor(view, timer, run, (CONCLUDE_MS,) if forced else CONCLUDE_WAITS_MS)
     if not (is_informed or forced or Quorum.of(view).is_outnumbered()):
-        is_informed = yield from await_listings(view, timer, since_ms, lambda answered: len(answered) > 0)
+        is_informed = yield from await_listings(view, timer, since_ms, lambda answered: len(answered) > 0, run)
     lease = leases.current_lease(view.ctx, run)
     if lease is not None and lease.token != token:
         return Reason(Code.CONFLICT, f"{lease.node} has taken over the run")
@@ -200,19 +202,19 @@ def conclude(view: StreamView, timer: Timer, run: str, token: str, forced: bool)
         why = "most persistent nodes cannot be reached, so another machine may have taken over the run"
         return Reason(Code.PEER_UNREACHABLE, why)
     if not is_informed:
-        why = SLOW_LISTING if view.is_listing(since_ms) else "no member answers"
+        why = SLOW_LISTING if view.is_listing(since_ms, run) else "no member answers"
         return Reason(Code.PEER_UNREACHABLE, f"{why}, so another machine may have taken over the run")
     return NO_REASON
 
 
-def _hear_of_successor(view: StreamView, timer: Timer, waits_ms: Sequence[int]) -> Procedure[bool]:
+def _hear_of_successor(view: StreamView, timer: Timer, run: str, waits_ms: Sequence[int]) -> Procedure[bool]:
     """Catch up briefly. Returns False if the count of live nodes may be outdated, because none of them answers."""
     since_ms = timer.now_ms()
     for patience_ms in waits_ms:
-        yield from catch_up(view, timer, patience_ms, CONCLUDE_MS // 2)
+        yield from catch_up(view, timer, patience_ms, CONCLUDE_MS // 2, run)
         quorum = Quorum.of(view)
         expects_answer = view.ctx.scope is not None or quorum.others > quorum.absent
-        if view.level_with(since_ms) or not expects_answer:
+        if view.level_with(since_ms, run) or not expects_answer:
             return True
         if quorum.is_outnumbered():
             break

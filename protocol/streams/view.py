@@ -88,13 +88,16 @@ class StreamView:
         """Whether this node has no peers, or recently had all rows of the connected ones."""
         return self.backlog.is_alone or self._anti_entropy.is_up_to_date()
 
-    def level_with(self, since_ms: int) -> set[NodeId]:
-        """Return the connected peers of which this node has every row that they had at some time after `since_ms`."""
-        return self._anti_entropy.level_with(since_ms)
+    def level_with(self, since_ms: int, run: str = "") -> set[NodeId]:
+        """Return the connected peers of which this node has every row that they had at some time after `since_ms`.
 
-    def is_listing(self, since_ms: int) -> bool:
+        With a `run`, a guest needs only the rows of that run and those that describe the cluster.
+        """
+        return self._anti_entropy.level_with(since_ms, run)
+
+    def is_listing(self, since_ms: int, run: str = "") -> bool:
         """Whether this is a guest, and a member that is not yet in `level_with` is still sending it pages."""
-        return self._anti_entropy.is_listing(since_ms)
+        return self._anti_entropy.is_listing(since_ms, run)
 
     def peers_with(self, records: Sequence[Record], since_ms: int) -> set[NodeId]:
         """Return the peers that had committed these records in a comparison after `since_ms`."""

@@ -15,6 +15,7 @@ import msgpack
 
 from protocol import messages as m
 from protocol.clock import HLC_MAX
+from protocol.names import NAME_BYTES_MAX
 from protocol.sketch import cells
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.values import DIGEST_BYTES, STATES, STORE_BYTES, ChunkRange, Digest, OfferItem, Record, RecordKey, Rows
@@ -198,6 +199,16 @@ def _digests(rows: object) -> tuple[Digest, ...]:
     return tuple(as_bytes(digest, DIGEST_BYTES, "digest") for digest in digests)
 
 
+def _pack_scope_wanted(x: m.ScopeWanted) -> Packed:
+    return [x.first, x.follow, [*x.runs]] if x.runs else [x.first, x.follow]
+
+
+def _unpack_scope_wanted(f: Packed) -> m.ScopeWanted:
+    stated = as_list(f[2], m.LISTED_RUNS_MAX, "runs") if _has_list(f, 2) else []
+    runs = tuple(as_text(run, NAME_BYTES_MAX, "run") for run in stated)
+    return m.ScopeWanted(as_bool(f[0], "first"), as_bool(f[1], "follow"), runs)
+
+
 def _pack_confirm(x: m.Confirm) -> Packed:
     return [list(x.digests), *([x.audit, list(x.ending)] if x.audit or x.ending else [])]
 
@@ -318,12 +329,7 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     21: (m.Pieces, 3, lambda x: [x.digest, _pack_bits(x.have), _pack_bits(x.asked)], _unpack_pieces),
     22: (m.Fetchers, 2, lambda x: [x.digest, list(x.nodes)], _unpack_fetchers),
     8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], REASON_CHARS_MAX, "reason"))),
-    45: (
-        m.ScopeWanted,
-        2,
-        lambda x: [x.first, x.follow],
-        lambda f: m.ScopeWanted(as_bool(f[0], "first"), as_bool(f[1], "follow")),
-    ),
+    45: (m.ScopeWanted, 2, _pack_scope_wanted, _unpack_scope_wanted),
     46: (m.ScopePage, 1, lambda x: [x.more], lambda f: m.ScopePage(as_bool(f[0], "more"))),
     33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
     34: (m.Confirmed, 2, _pack_confirmed, _unpack_confirmed),

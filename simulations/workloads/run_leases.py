@@ -35,7 +35,7 @@ class Tenure:
         return len(Quorum.of(self.view).absent)
 
     def catch_up(self, patience_ms: int) -> Step[bool]:
-        return execute(self.node, catch_up_with_listings(self.view, self.timer, patience_ms))
+        return execute(self.node, catch_up_with_listings(self.view, self.timer, patience_ms, self.run))
 
     def acquire(self, has_caught_up: bool) -> Step[bool]:
         procedure = tenure.acquire(self.view, self.timer, self.run, self.token, has_caught_up)

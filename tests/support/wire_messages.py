@@ -187,7 +187,7 @@ messages = st.one_of(
         st.builds(lambda r, why: (m.Unsafe(r.key, r.digest, r.size, 0, why),), records, sentences),
     ),
     st.builds(m.Goodbye, sentences),
-    st.builds(m.ScopeWanted, st.booleans(), st.booleans()),
+    st.builds(m.ScopeWanted, st.booleans(), st.booleans(), st.sampled_from([(), ("run7", "run8")])),
     st.builds(m.ScopePage, st.booleans()),
 )
 

@@ -14,6 +14,7 @@ from node.ipc.runs import require_run_name
 from protocol.clock import stamp_ms
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND
+from protocol.leases.procedures import catch_up_with_listings
 from protocol.names import NAME_BYTES_MAX, is_folder
 from protocol.runs import inputs
 from protocol.runs.inputs import Input
@@ -23,6 +24,7 @@ from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, stream_of
 from protocol.values import Record, State, text_in
 
+CATCH_UP_MS = 3_000  # for members that do not answer; the guest then uses the changes that they have sent it
 JOB_CHARACTERS_MAX = 64
 
 
@@ -52,6 +54,9 @@ class InputsHandler:
         """
         if len(job) > JOB_CHARACTERS_MAX or len(names) > inputs.INPUTS_MAX or not all(map(_is_name, names)):
             raise ApiError(f"a run may have up to {inputs.INPUTS_MAX} inputs, each with a valid name", EXIT_USAGE)
+        if self.agent.core.ctx.scope is not None:  # a guest has caught up only with the run's own records
+            timer = procedures.AgentTimer(self.agent)
+            await procedures.execute(self.agent, catch_up_with_listings(self.agent.core.streams, timer, CATCH_UP_MS))
         record = inputs.recorded(self.agent.core.ctx, require_run_name(run))
         known = inputs.inputs_of(record)
         if not token:

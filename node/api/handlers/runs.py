@@ -105,8 +105,8 @@ class RunsHandler:
     async def run_state(self, run: str, timeout_seconds: float) -> RunState:
         """Catch up with the other nodes' records, and then report what is known of a run."""
         leases = self.agent.runs
-        caught_up = await leases.caught_up(timeout_seconds)
-        lease = leases.lease(require_run_name(run))
+        caught_up = await leases.caught_up(require_run_name(run), timeout_seconds)
+        lease = leases.lease(run)
         node, state = (lease.origin, leases.state(lease)) if lease is not None else ("", "")
         ranked = order.snapshots_of(self.agent.core.streams, run)
         is_rolled_back = ranked[:1] != order.newest_first(ranked)[:1]
