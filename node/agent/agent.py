@@ -550,4 +550,4 @@ class Agent(AgentContext):
         return replace(own, lost_artifacts=sum(counts.values()), lost_bytes=lost_bytes, lost_kinds=tuple(counts))
 
     async def render_metrics(self) -> bytes:
-        return self.metrics.render(self, self.run_monitor.recent(), await self.exposure())
+        return self.metrics.render(self, await self.run_monitor.recent_in_turns(), await self.exposure())

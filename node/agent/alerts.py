@@ -18,7 +18,7 @@ from node.ipc.errors import ApiError
 from node.pki.certificates import describe_ca
 from node.pki.rotation import known_authorities, renewed_name
 from protocol.alerts import cluster
-from protocol.alerts.monitor import Inputs, Monitor, RunSource
+from protocol.alerts.monitor import Inputs, Monitor
 from protocol.alerts.records import EXPIRES, LAGGING, Role
 from protocol.alerts.sender import POLL_MS, Failure, Sender
 from protocol.alerts.values import Notice
@@ -30,6 +30,7 @@ from protocol.run_states import RUNNING
 from protocol.values import Record, number_in, text_in
 
 if TYPE_CHECKING:
+    from node.agent.run_monitor import RunMonitor
     from node.ipc.json_types.nodes import AlertList, AlertRow, AlertSenderRow
     from node.runtime.context import AgentContext
 
@@ -43,7 +44,7 @@ FLUSH_SECONDS = 20.0  # three attempts
 class Alerts:
     """Call `start` once the core exists."""
 
-    def __init__(self, context: AgentContext, runs: RunSource, absent: AbsentContent, lags: DatabaseLags) -> None:
+    def __init__(self, context: AgentContext, runs: RunMonitor, absent: AbsentContent, lags: DatabaseLags) -> None:
         self._lags = lags
         self._absent = absent
         self._context, self._runs = context, runs
@@ -65,6 +66,7 @@ class Alerts:
     async def current(self) -> AlertList:
         """List the current problems, and the nodes that send alerts."""
         monitor, members = self._monitor, self._context.core.members
+        await self._runs.recent_in_turns()  # or the monitor describes them all at once
         monitor.refresh()
         alerts: list[AlertRow] = [
             {
@@ -179,6 +181,7 @@ class Alerts:
     async def _send(self) -> None:
         while True:
             began = time.thread_time()
+            await self._runs.recent_in_turns()
             if not await self._step():
                 busy_seconds = time.thread_time() - began
                 await asyncio.sleep(min(POLL_SECONDS_MAX, max(POLL_MS / 1000, POLL_SHARE * busy_seconds)))

@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING
 from protocol.catalog import SHARERS_MAX
 from protocol.clock import age_ms
 from protocol.composites import EPOCH_RECORDS_MAX
+from protocol.gossip.removed_nodes import revoked_name
 from protocol.names import called
 from protocol.retention.backup_controls import stream_or_run_of
-from protocol.run_states import FINISHED, RUNNING
+from protocol.run_states import FINISHED, INTERRUPTED, RUNNING
 from protocol.runs.health import RECENT_MS, Protection, RunHealth, is_recent
 from protocol.runs.progress import progress_of
 from protocol.streams.lease_record import LEASES
@@ -38,7 +39,7 @@ class Description:
     health: RunHealth | None  # None if the run is unknown or deleted
     row: RunRow | None = None  # for `spore runs`, which fills it in
     node: NodeId = ""
-    circumstances: tuple[bool, bool] = (False, False)
+    circumstances: object = None
 
 
 class RunIndex:
@@ -49,6 +50,7 @@ class RunIndex:
         self._health = health
         self._names: set[str] = set()
         self._active: set[str] = set()
+        self._vanished: dict[NodeId, list[str]] = {}  # old runs that count as live again if their node returns
         self._ended: dict[str, Description] = {}
         self._resets = -1  # the catalog's count when the names were read
         self._conditions: object = None
@@ -59,27 +61,28 @@ class RunIndex:
         return sorted(self._names)
 
     def active(self) -> list[str]:
-        """Return the runs that may be live or recent. Until `recent` is called, that includes all unfinished ones."""
+        """Return the runs that may be live or recent. At first, that includes all unfinished ones."""
         self._refresh()
+        for node in [*filter(self._context.core.members.is_alive, self._vanished)]:
+            self._active.update(self._vanished.pop(node))
         return sorted(self._active)
 
-    def recent(self) -> list[RunHealth]:
-        """Describe the runs that are live, or were within a day."""
-        found = []
-        for run in self.active():
-            known = self._ended.get(run)
-            if (known and self._is_young(known)) or is_recent(self._context.core.streams, run):
-                if health := self.describe(run).health:
-                    found.append(health)
-            elif self._ended_lease(run):  # otherwise its node may return
-                self._active.discard(run)
-        return found
+    def if_recent(self, run: str) -> RunHealth | None:
+        """Describe a run if it is live, or was within a day. Any other run ceases to be active."""
+        known = self._ended.get(run)
+        if (known and self._is_young(known)) or is_recent(self._context.core.streams, run):
+            return self.describe(run).health
+        self._active.discard(run)
+        lease = self._context.core.ctx.current(LEASES + run)
+        if lease and ("state", RUNNING) in lease.meta:
+            self._vanished.setdefault(lease.origin, []).append(run)
+        return None
 
-    async def describe_all(self) -> AsyncIterator[Description]:
-        """Describe all runs in name order. Other tasks run meanwhile, and may change the cluster."""
+    async def in_turns(self, runs: Sequence[str]) -> AsyncIterator[str]:
+        """Yield runs for the caller to describe. Other tasks run meanwhile, and may change the cluster."""
         until = time.monotonic() + TURN_SECONDS
-        for run in self.names():
-            yield self.describe(run)
+        for run in runs:
+            yield run
             if time.monotonic() >= until:
                 await asyncio.sleep(0)
                 self._refresh()
@@ -138,8 +141,10 @@ class RunIndex:
             self._active.add(run)
 
     def _ended_lease(self, run: str) -> Record | None:
+        """Return the lease of a run that has ended, or whose node has been gone for a day."""
         lease = self._context.core.ctx.current(LEASES + run)
-        return lease if lease and ("state", RUNNING) not in lease.meta else None
+        may_be_live = lease and ("state", RUNNING) in lease.meta and is_recent(self._context.core.streams, run)
+        return None if may_be_live else lease
 
     def _is_settled(self, health: RunHealth) -> bool:
         """Whether a run is protected without a bucket. A bucket's loss of a copy is not committed as a row."""
@@ -150,9 +155,12 @@ class RunIndex:
             return True
         return not (core.backlog.is_alone or progress_of(core.streams, health.name, core.streams.is_durable).waiting)
 
-    def _circumstances(self, described: Description) -> tuple[bool, bool]:
-        """Return the facts about an ended run that change without a commit."""
-        return self._context.core.members.is_alive(described.node), self._is_young(described)
+    def _circumstances(self, described: Description) -> object:
+        """Return the facts about an ended run that change without a commit of its own rows."""
+        core = self._context.core
+        is_interrupted = described.health and described.health.state == INTERRUPTED
+        revocation = is_interrupted and core.ctx.current(revoked_name(described.node))
+        return core.members.is_alive(described.node), self._is_young(described), revocation
 
     def _is_young(self, described: Description) -> bool:
         health = described.health

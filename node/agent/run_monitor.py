@@ -76,9 +76,27 @@ class RunMonitor:
         """Describe the runs that are live, or were within a day. With many runs, the result is reused for a while."""
         began = time.thread_time()
         if time.monotonic() >= self._recent_until:
-            self._recent = self.index.recent()
+            self._recent = [*filter(None, map(self.index.if_recent, self.index.active()))]
             self._recent_until = time.monotonic() + TIME_SHARE * (time.thread_time() - began)
         return self._recent
+
+    async def recent_in_turns(self) -> list[RunHealth]:
+        """Like `recent`, which then reuses the result. Other tasks run meanwhile."""
+        began = time.monotonic()
+        if began < self._recent_until:
+            return self._recent
+        self._recent_until = began
+        found = []
+        busy_seconds = 0.0
+        async for run in self.index.in_turns(self.index.active()):
+            before = time.thread_time()
+            if health := self.index.if_recent(run):
+                found.append(health)
+            busy_seconds += time.thread_time() - before
+        if self._recent_until == began:  # no attempt has ended here, and no later listing has begun
+            self._recent = found
+            self._recent_until = time.monotonic() + TIME_SHARE * busy_seconds
+        return found
 
     # --- the attempts on this node ---
 

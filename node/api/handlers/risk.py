@@ -41,7 +41,7 @@ class RiskHandler:
         """List this node's under-replicated artifacts, up to `limit`, or with `cluster` those of all nodes."""
         if cluster:
             listed = self._by_stream(self._with_backups(await self.cluster_risk(), cluster))
-            return self._with_runs(listed) + await self._orphans()
+            return await self._with_runs(listed) + await self._orphans()
         backlog = self.agent.core.backlog
         rows: list[r.RiskRow] = []
         trash = self.agent.core.streams.trash
@@ -57,10 +57,10 @@ class RiskHandler:
         lags, rows = self.agent.live.lags(), self._by_stream(self._with_backups(rows))
         return [{**row, "lag_seconds": lags[row["name"]]} if row["name"] in lags else row for row in rows]
 
-    def _with_runs(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
+    async def _with_runs(self, rows: list[r.RiskRow]) -> list[r.RiskRow]:
         """Add the runs whose saves lack copies, and say why. No member has the records of a guest's refused save."""
         by_name = {row["name"]: row for row in rows}
-        for run in self.agent.run_monitor.recent():
+        for run in await self.agent.run_monitor.recent_in_turns():
             stream, is_at_risk = stream_of(run.name), run.protection is Protection.AT_RISK
             is_unsent = run.current != run.durable
             if stream in by_name:

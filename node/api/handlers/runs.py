@@ -90,7 +90,8 @@ class RunsHandler:
                 raise ApiError(f"there is no run {name}; `spore runs` lists the runs", code=Code.NOT_FOUND)
             return [self._row(health, user)]
         rows: list[RunRow | RunDetails] = []
-        async for described in monitor.index.describe_all():
+        async for run in monitor.index.in_turns(monitor.index.names()):
+            described = monitor.index.describe(run)
             if described.health is None:
                 continue
             if described.row is None:

@@ -120,7 +120,7 @@ class StatusHandler:
             "port": agent.listener.port,
             "issuers": self._issuers(),
             "shut_out": rejection_reason(agent),
-            "runs": self._runs(),
+            "runs": await self._runs(),
             "config": agent.enrollment.configuration.facts(),
         }
         if not brief and (conflicts := await bounded(self.conflict.conflict_status, None)):
@@ -147,9 +147,10 @@ class StatusHandler:
         usage, waits_seconds = self.agent.wal.usage(), self.agent.committer.waits_seconds()
         return {"bytes": usage.bytes, "entries": usage.live_entries, "waits_seconds": round(waits_seconds, 1)}
 
-    def _runs(self) -> list[RunAttention]:
+    async def _runs(self) -> list[RunAttention]:
         """List the runs of the whole cluster that need attention."""
-        texts = {run.name: attention_of(run, self.agent.now_ms()) for run in self.agent.run_monitor.recent()}
+        recent = await self.agent.run_monitor.recent_in_turns()
+        texts = {run.name: attention_of(run, self.agent.now_ms()) for run in recent}
         return [{"name": name, "attention": text} for name, text in texts.items() if text]
 
     async def _survival(self) -> Survival:

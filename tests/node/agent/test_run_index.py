@@ -1,17 +1,22 @@
 """Ended runs are described once, until one of their rows or the cluster changes."""
 
+import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from node.agent import run_index
+from node.agent.run_monitor import RunMonitor
 from node.api.handlers.runs import RunsHandler
 from protocol import events as e
+from protocol.gossip.removed_nodes import revoked_name
 from protocol.runs.health import RECENT_MS, Protection, health_of
 from protocol.streams.lease_record import LEASES
 from tests.protocol.core.test_streams import Writing
-from tests.support.cores import commits, digest
+from tests.support.cores import commits, digest, record
 
 
 class Listing(Writing):
@@ -32,6 +37,9 @@ class Listing(Writing):
     def end(self, state):
         self.post(e.Declare(0, LEASES + "run7", (("state", state), ("token", "0123abcd"))))
 
+    def recent(self):
+        return [*filter(None, map(self.index.if_recent, self.index.active()))]
+
     def health(self):
         self.index.on_committed(commits(self.bench.effects))
         self.bench.effects.clear()
@@ -46,7 +54,7 @@ def listing(monkeypatch):
     monkeypatch.setattr(run_index, "RENEWED", -1)
     listing = Listing()
     assert listing.health().protection is Protection.PROTECTED
-    assert listing.index.recent() == [listing.health()]
+    assert listing.recent() == [listing.health()]
     assert listing.reads == 1
     return listing
 
@@ -66,9 +74,9 @@ def test_a_holder_that_stays_down_shows_without_a_commit(listing):
 
 def test_an_old_run_is_not_visited_until_it_runs_again(listing):
     listing.bench.tick(RECENT_MS + 1)
-    assert listing.index.recent() == listing.index.active() == []
+    assert listing.recent() == listing.index.active() == []
     listing.end("running")
-    assert [listing.health()] == listing.index.recent()
+    assert [listing.health()] == listing.recent()
 
 
 def test_a_description_that_has_missed_a_commit_is_renewed(listing, monkeypatch):
@@ -99,3 +107,46 @@ def test_a_holder_that_was_back_only_during_a_listing_does_not_count_later(listi
     lose_holder()
     index.names()
     assert index.describe("run7").health.protection is not Protection.PROTECTED
+
+
+@pytest.fixture
+def vanished(listing):
+    """The run was live on a node that has been gone for a day."""
+    lease = listing.view.ctx.current(LEASES + "run7")
+    listing.bench.told("gamma", replace(lease, origin="spot", hlc=lease.hlc + 1, meta=(("state", "running"),)))
+    listing.bench.tick(2 * RECENT_MS)
+    assert listing.health().state == "interrupted"
+    return listing
+
+
+def test_a_vanished_run_is_not_visited_until_its_node_returns(vanished):
+    reads = vanished.reads
+    assert vanished.recent() == vanished.index.active() == []
+    vanished.health()
+    assert vanished.reads == reads
+    vanished.bench.connect("spot")
+    assert [health.state for health in vanished.recent()] == ["running"]
+
+
+def test_the_revocation_of_a_vanished_node_shows_at_once(vanished):
+    stamp = vanished.view.ctx.current(LEASES + "run7").hlc + 1
+    vanished.bench.told("gamma", replace(record(revoked_name("spot"), 0, "gamma"), hlc=stamp))
+    assert vanished.health().protection is Protection.AT_RISK
+
+
+def test_other_tasks_run_during_a_listing_and_an_end_meanwhile_is_not_hidden(listing, monkeypatch):
+    async def end_during_listing():
+        task = asyncio.create_task(monitor.recent_in_turns())
+        await asyncio.sleep(0)
+        assert not task.done()
+        listing.end("failed")
+        listing.health()
+        await monitor.end("run7", "0123abcd", "failed", 1)
+        await task
+
+    monkeypatch.setattr(run_index, "TURN_SECONDS", 0.0)
+    monkeypatch.setattr("node.agent.run_monitor.TIME_SHARE", 10**9)
+    monitor = RunMonitor(MagicMock(), MagicMock(), MagicMock(), MagicMock())
+    monitor.index = listing.index
+    asyncio.run(end_during_listing())
+    assert [health.state for health in monitor.recent()] == ["failed"]

@@ -99,7 +99,7 @@ def test_risk_merges_the_parts_of_a_stream_and_lists_those_whose_writer_died(tmp
         async with knowing(tmp_path, *records, *held) as listing:
             listing.agent.pending = SimpleNamespace(protects=lambda _: False)
             listing.agent.external = SimpleNamespace(buckets=SimpleNamespace(each={}))
-            listing.agent.run_monitor = SimpleNamespace(recent=list)
+            listing.agent.run_monitor = SimpleNamespace(recent_in_turns=lambda: asyncio.sleep(0, []))
             return await RiskHandler(listing.agent).risk(cluster=True)
 
     rows = [(row["name"], row["copies"], row.get("orphaned")) for row in asyncio.run(check())]

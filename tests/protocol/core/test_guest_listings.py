@@ -14,10 +14,10 @@ from tests.protocol.core.test_procedures import SlowScope
 from tests.support.cores import Bench, record, sent
 
 NAMES = (
-    "spore-part/watch/{}/0123456789abcdef/0",
-    "spore-index/watch/{}/dir-logs/0123456789abcdef/1",
+    "spore-part/watch/{}/0123456789abcdef/00000000",
+    "spore-index/watch/{}/dir-logs/0123456789abcdef/00000001",
     "spore/retired/watch/{}/0123456789abcdee",
-    "spore/held/watch/{}/0123456789abcdef.1",
+    "spore/held/watch/{}/0123456789abcdef/00000001-rule",
     "spore/deleted/watch/{}/00",
     "spore/runs/watch/{}",
     "spore/runs/watch/{}/seat-1",
