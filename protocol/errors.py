@@ -322,13 +322,16 @@ def code_in(text: str, default: Code = Code.UNSPECIFIED) -> Code:
     return text.code if isinstance(text, Reason) else default
 
 
+_CONTAINERS = (dict, list, tuple)  # a union would be built again for each value
+
+
 def with_codes(value: Any) -> Any:
     """Return a copy of a JSON value in which every `why` has a `why_code` beside it, empty if `why` is empty."""
     if isinstance(value, list | tuple):
-        return [with_codes(item) if isinstance(item, dict | list | tuple) else item for item in value]
+        return [with_codes(item) if isinstance(item, _CONTAINERS) else item for item in value]
     if not isinstance(value, dict):
         return value
-    coded = {key: with_codes(item) if isinstance(item, dict | list | tuple) else item for key, item in value.items()}
+    coded = {key: with_codes(item) if isinstance(item, _CONTAINERS) else item for key, item in value.items()}
     if isinstance(why := value.get("why"), str) and "why_code" not in value:
         coded["why_code"] = why and code_in(why)
     return coded

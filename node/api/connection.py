@@ -327,7 +327,8 @@ class Connection:
     def _send(self, line: JsonObject) -> None:
         """Queue a line. The lines of one loop iteration are written together, with one system call."""
         encoded = _ENCODE(line)
-        if '"why":' in encoded or names_folder(encoded):  # most lines need neither change, and are not copied
+        lacks_codes = encoded.count('"why":') != encoded.count('"why_code":')
+        if lacks_codes or names_folder(encoded):  # most lines need neither change, and are not copied
             line = with_codes(line)
             encoded = _ENCODE(shown(line) if names_folder(encoded) else line)
         self._outgoing.append(encoded.encode() + b"\n")

@@ -18,7 +18,7 @@ from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, requ
 from node.streams import retiring
 from node.streams.writer import StreamError
 from node.watch.terms import AttemptTerms, Choice
-from protocol.errors import Code, reason_of
+from protocol.errors import Code, reason_of, with_codes
 from protocol.holds import Cause
 from protocol.retention.watch_retention import Suspect, WatchPolicy
 from protocol.runs.health import RunHealth, last_deletion_ms
@@ -95,7 +95,7 @@ class RunsHandler:
             if described.health is None:
                 continue
             if described.row is None:
-                described.row = self._row(described.health, None)
+                described.row = with_codes(self._row(described.health, None))  # or each response is encoded twice
             rows.append(described.row)
         return rows
 
