@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING
 
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
-from protocol.values import Digest, Place
-from storage.blobstore.safe_paths import same_file, signature_of
+from protocol.values import Digest
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -55,8 +54,8 @@ def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, .
                 status = os.lstat(path, dir_fd=root)
             except OSError:
                 continue
-            recorded = Place(path, digest, 0, inode, size, mtime_ns)
-            if same_file(recorded, signature_of(status)) and stat.S_ISREG(status.st_mode):
+            is_same = (status.st_ino, status.st_size, status.st_mtime_ns) == (inode, size, mtime_ns)
+            if is_same and stat.S_ISREG(status.st_mode):
                 unchanged.add(digest)
     finally:
         os.close(root)
