@@ -134,6 +134,8 @@ def conflict_of(ctx: Context, version: Record) -> Record | None:
 
 def exact_copies_of(ctx: Context, version: Record) -> list[Record]:
     """Return the conflict copies of exactly this version, under any label."""
+    if version.kind == RESERVED_KIND:
+        return []  # control records have none, and the lookup by their common digest would read hundreds
     copies = (record for record in ctx.catalog.sharers(version.digest) if record.conflict_of == version.name)
     return [copy for copy in copies if (copy.hlc, copy.origin) == (version.hlc, version.origin)]
 

@@ -131,7 +131,7 @@ class Deletions:
         """
         dropped = dict.fromkeys(record.key for record in drops)
         live = tuple(record for record in drops if record.state is State.LIVE)
-        digests = dict.fromkeys(record.digest for record in live)
+        digests = dict.fromkeys(record.digest for record in live if record.digest != NO_DIGEST)
         unshared = [digest for digest in digests if not self._is_shared(digest, dropped)]
         places = [place for digest in unshared for place in self.ctx.catalog.places(digest)]
         tombstone = versions[0] if versions and versions[0].state is State.DELETED else None

@@ -47,7 +47,7 @@ from protocol.replication.removals import removed_of
 from protocol.replication.retirements import Retirements, is_held_version
 from protocol.replication.series import Series
 from protocol.replication.withdrawals import Withdrawals
-from protocol.values import Digest, Record, Rows, State
+from protocol.values import NO_DIGEST, Digest, Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
 ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # retention starts after this long even if the first scan has not finished
@@ -199,7 +199,7 @@ class Retention:
 
         Other versions may still need the data, but they are visible only after those drops are committed.
         """
-        sharers = self.ctx.catalog.sharers(version.digest) if self._dropping else ()
+        sharers = self.ctx.catalog.sharers(version.digest) if self._dropping and version.digest != NO_DIGEST else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
     def _may_drop_later(self, name: str, remaining: int) -> bool:

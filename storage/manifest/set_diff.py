@@ -43,6 +43,7 @@ from storage.manifest.rows import (
 )
 
 SEARCHED_AT_ONCE = 400  # prefixes per statement: a few milliseconds in the reader thread
+NEWEST_CONTROLS = 40  # read first; a peer usually lacks only a lease or a report that was just written
 PAGE_FINGERPRINTS = 2_000  # average fingerprints per page: 18 kB, and 10 ms of work for the peer
 WIDEST_PREFIXES = PREFIXES >> 4  # per page, so a nearly empty manifest sends 17 messages
 
@@ -62,7 +63,7 @@ _HOLDINGS_LIKE = (
 _TOMBSTONES = f"SELECT {RECORD_COLUMNS} FROM records WHERE state <> 0"
 _CONTROL_PAGE = (
     f"SELECT {RECORD_COLUMNS}, rowid FROM records WHERE state = 0 AND {same_digest('digest', '?1')} AND rowid < ?2 "
-    f"ORDER BY rowid DESC LIMIT {SEARCHED_AT_ONCE}"
+    "ORDER BY rowid DESC LIMIT ?3"
 )
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members"
 
@@ -132,11 +133,11 @@ class SetDiff:
         return dict(reversed(found.items()))
 
     async def _bare_pages(self) -> AsyncIterator[RowsByFingerprint]:
-        rows = await self._read(_CONTROL_PAGE, (NO_DIGEST, math.inf))
+        rows = await self._read(_CONTROL_PAGE, (NO_DIGEST, math.inf, NEWEST_CONTROLS))
         yield self._printed(rows)
         members = map(member_of, await self._read(_MEMBERS, ()))
         yield {member_fingerprint(self._key, member): Rows(members=(member,)) for member in members}
-        while rows and (rows := await self._read(_CONTROL_PAGE, (NO_DIGEST, rows[-1][-1]))):
+        while rows and (rows := await self._read(_CONTROL_PAGE, (NO_DIGEST, rows[-1][-1], SEARCHED_AT_ONCE))):
             yield self._printed(rows)
         yield self._printed((await self._read(_TOMBSTONES, ()))[::-1])
 

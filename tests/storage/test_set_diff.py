@@ -54,7 +54,7 @@ def test_a_search_for_a_new_or_a_dropped_control_record_reads_no_old_ones(tmp_pa
             await manifest.apply([Batch(Rows(tuple(records[:-1])))])
             await manifest.apply([Batch(Rows((records[-1],)), forget_records=(records[0].key,))])
             assert await found(records[0], records[-1]) == [records[-1]]
-            assert parse.call_count <= set_diff.SEARCHED_AT_ONCE
+            assert parse.call_count <= 50
             await manifest.apply([Batch(Rows((records[0],)))])
             assert await found(records[0]) == [records[0]]
             assert set(await found(*records)) == set(records)

@@ -15,6 +15,7 @@ from protocol import events as e
 from protocol.gossip.removed_nodes import revoked_name
 from protocol.runs.health import RECENT_MS, Protection, health_of
 from protocol.streams.lease_record import LEASES
+from protocol.values import NO_DIGEST
 from tests.protocol.core.test_streams import Writing
 from tests.support.cores import commits, digest, record
 
@@ -150,3 +151,13 @@ def test_other_tasks_run_during_a_listing_and_an_end_meanwhile_is_not_hidden(lis
     monitor.index = listing.index
     asyncio.run(end_during_listing())
     assert [health.state for health in monitor.recent()] == ["failed"]
+
+
+def test_replacing_a_lease_does_not_read_the_control_records_of_other_runs(listing, monkeypatch):
+    sharers = MagicMock(wraps=listing.view.ctx.catalog.sharers)
+    monkeypatch.setattr(listing.view.ctx.catalog, "sharers", sharers)
+    for _ in range(5):
+        listing.end("failed")
+        listing.bench.tick()
+    assert len(listing.view.ctx.versions(LEASES + "run7")) < 5
+    assert (NO_DIGEST,) not in [call.args for call in sharers.call_args_list]
