@@ -37,6 +37,7 @@
           ansible.builtin.include_role:
             name: spore_agent
             tasks_from: drain
+          when: spore_agent_found.identity # an interrupted removal may have deleted it
 
         - name: Stop
           ansible.builtin.include_role:

@@ -18,6 +18,7 @@
         tasks_from: drain
       vars:
         spore_agent_copies_left: 1
+        spore_agent_may_be_down: true # the switch starts it
 
     - name: Switch
       ansible.builtin.include_role:

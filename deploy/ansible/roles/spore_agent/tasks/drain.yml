@@ -21,3 +21,11 @@
     - name: Report why the node is not safe to stop
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }}: {{ ansible_failed_result.stderr | default(ansible_failed_result.msg, true) | default('another host failed') }}"
+
+- name: Check that an agent has confirmed the drain
+  ansible.builtin.assert:
+    that: spore_agent_drained.rc | default(0) == 0 or spore_agent_may_be_down | default(false) | bool
+    fail_msg: >-
+      {{ inventory_hostname }} was not drained, because its agent is not running, and it may have the only copy of an
+      artifact. Start it with site.yml. To remove it unchecked, run remove.yml with -e lost=true
+    quiet: true

@@ -1,5 +1,5 @@
 ---
-# Keeps only the current and the previous release.
+# Keeps only the current and the previous release. It compares names, because the prefix may contain a symlink.
 - name: List the releases
   ansible.builtin.find:
     paths: "{{ spore_agent_prefix }}/releases"
@@ -14,8 +14,8 @@
 
 - name: Remove the other releases
   ansible.builtin.file:
-    path: "{{ item }}"
+    path: "{{ spore_agent_prefix }}/releases/{{ item }}"
     state: absent
-  loop: "{{ spore_agent_releases.files | map(attribute='path') | difference(spore_agent_kept) }}"
+  loop: "{{ spore_agent_releases.files | map(attribute='path') | map('basename') | difference(spore_agent_kept) }}"
   vars:
-    spore_agent_kept: "{{ spore_agent_links.results | selectattr('stat.exists') | map(attribute='stat.lnk_source') }}"
+    spore_agent_kept: "{{ spore_agent_links.results | selectattr('stat.exists') | map(attribute='stat.lnk_source') | map('basename') }}"

@@ -10,6 +10,7 @@
     src: "{{ spore_agent_current.stat.lnk_target }}"
     dest: "{{ spore_agent_prefix }}/previous"
     state: link
+  when: spore_agent_current.stat.lnk_target | basename != spore_agent_target
 
 - name: Activate the target release
   ansible.builtin.file:

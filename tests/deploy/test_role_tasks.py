@@ -1,0 +1,68 @@
+"""Tasks of the Ansible role on a host whose agent is stopped, and whose prefix is a symlink."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+ROLE = ROOT / "deploy/ansible/roles/spore_agent"
+
+
+@pytest.fixture
+def prefix(tmp_path: Path) -> Path:
+    for release in "123":
+        (tmp_path / "volume/releases" / release).mkdir(parents=True)
+    prefix = tmp_path / "prefix"
+    prefix.symlink_to("volume")
+    (prefix / "previous").symlink_to("releases/2")
+    (prefix / "current").symlink_to("releases/3")
+    (prefix / "current/bin").symlink_to(Path(sys.executable).parent)
+    (prefix / "spore-spot.sh").write_text("#!/bin/sh\n")
+    (prefix / "spore-spot.sh").chmod(0o755)
+    return prefix
+
+
+def play(prefix: Path, tasks: str, **variables: object) -> subprocess.CompletedProcess[str]:
+    variables |= {
+        "ansible_python_interpreter": sys.executable,
+        "ansible_remote_tmp": str(prefix / "remote"),
+        "ansible_become": False,
+        "spore_agent_prefix": str(prefix),
+        "spore_agent_dir": str(prefix / "node"),
+        "spore_agent_found": {"systemd": False},
+    }
+    task = {"include_role": {"name": str(ROLE), "tasks_from": tasks}, "vars": variables}
+    book = [{"hosts": "all", "connection": "local", "gather_facts": False, "tasks": [task]}]
+    (prefix / "play.yml").write_text(json.dumps(book))
+    command = [Path(sys.executable).with_name("ansible-playbook"), "-i", "delta,", "play.yml"]
+    return subprocess.run(command, cwd=prefix, input="", capture_output=True, text=True, check=False)
+
+
+def test_a_stopped_agent_does_not_count_as_drained(prefix: Path) -> None:
+    done = play(prefix, "drain")
+    assert done.returncode != 0
+    assert "delta was not drained" in done.stdout
+
+
+@pytest.mark.soak
+def test_an_upgrade_needs_no_running_agent(prefix: Path) -> None:
+    done = play(prefix, "drain", spore_agent_may_be_down=True)
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.soak
+def test_pruning_keeps_the_releases_in_use(prefix: Path) -> None:
+    done = play(prefix, "prune")
+    assert sorted(each.name for each in prefix.glob("releases/*")) == ["2", "3"], done.stdout
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("target", "previous"), [("3", "2"), ("1", "3")])
+def test_a_switch_keeps_another_release_for_a_rollback(prefix: Path, target: str, previous: str) -> None:
+    done = play(prefix, "switch", spore_agent_target=target)
+    assert done.returncode == 0, done.stdout
+    assert (prefix / "previous").readlink().name == previous
