@@ -91,6 +91,13 @@ def test_a_pod_waits_until_its_files_are_safe(manifests: str) -> None:
     assert {"name": "SPORE_SAFE_WAIT", "value": "24h"} in trainer["env"]
 
 
+def test_a_large_integer_reaches_the_trainer_without_an_exponent() -> None:
+    run = RUN | {"command": ["train", 1_000_000, 0.5, "1.0", True], "env": {"SEED": 20261231}}
+    (trainer,) = pod_of(helm("template", "spore", values=VALUES | {"runs": {"run7": run}}).stdout, "Job")["containers"]
+    assert trainer["args"] == ["train", "1000000", "0.5", "1.0", "true"]
+    assert {"name": "SEED", "value": "20261231"} in trainer["env"]
+
+
 class Kubelet:
     """Runs each container as PID 1 of its own namespace and as the pod's user. Volumes become directories."""
 

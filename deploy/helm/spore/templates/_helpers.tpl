@@ -31,11 +31,16 @@ allowPrivilegeEscalation: false
 capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* A value as text. Helm reads every number as a float, and would print 1000000 as 1e+06. */}}
+{{- define "spore.text" -}}
+{{ if and (kindIs "float64" .) (eq (ceil .) (floor .)) }}{{ printf "%.0f" . }}{{ else if not (kindIs "invalid" .) }}{{ . }}{{ end }}
+{{- end }}
+
 {{- define "spore.env" -}}
 - {name: SPORE_DIR, value: /var/lib/spore/node}
 - name: SPORE_NODE
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 {{- range $name, $value := merge (dict) (. | default dict) (dict "HOME" "/tmp") }}
-- {name: {{ quote $name }}, value: {{ quote $value }}}
+- {name: {{ quote $name }}, value: {{ include "spore.text" $value | quote }}}
 {{- end }}
 {{- end }}

@@ -38,7 +38,12 @@ containers:
   - name: trainer
     image: {{ required (printf "set runs.%s.image" $name) $run.image | quote }}
     command: [spore, run, --name, {{ quote $name }}, --dir, {{ quote $dir }}, --]
-    args: {{ required (printf "set runs.%s.command" $name) $run.command | toStrings | toJson }}
+    {{- $command := required (printf "set runs.%s.command" $name) $run.command }}
+    {{- $args := list }}
+    {{- range kindIs "slice" $command | ternary $command (list $command) }}
+    {{- $args = append $args (include "spore.text" .) }}
+    {{- end }}
+    args: {{ toJson $args }}
     env:
       {{- include "spore.env" (merge (dict) ($run.env | default dict) (dict "SPORE_SAFE_WAIT" ($.Values.safeWait | default "24h"))) | nindent 6 }}
     resources: {{ required (printf "set runs.%s.resources" $name) $run.resources | toJson }}
