@@ -265,3 +265,14 @@ def require_intact(fleet: LocalFleet, node: str, states: list[str], acknowledged
     assert archive_of(fleet, node, NAME) in states[max(acknowledged) :]
     for attempt in acknowledged.keys() & range(len(states) - kept, len(states)):
         assert archive_of(fleet, node, NAME, "--version", acknowledged[attempt]) == states[attempt]
+
+
+def test_a_snapshot_that_is_named_latest_does_not_mean_a_newer_sibling(tmp_path: Path) -> None:
+    with running({"a": {}}) as fleet:
+        directory = fleet.nodes["a"].folder
+        for name, files in (("latest", FILES), ("other", {"weights": b"other"})):
+            spore.put(
+                write_folder(tmp_path / name, files), kind="file", name=f"set/{name}", wait=0, directory=directory
+            )
+        assert fleet.ask("a", "where", name="file/set/latest")["stream"]
+        assert archive_of(fleet, "a", "file/set/latest") == hash_of(tmp_path / "latest")

@@ -99,7 +99,9 @@ class GetHandler:
     ) -> tuple[r.Get, Blocks]:
         caller = _Caller(user, direct, resume, _ascending(skip or []), by_parts)
         reader = self._downloads.reader
-        is_chosen = newest or (name.endswith("/latest") and not self.agent.manifest.versions(name))
+        is_chosen = newest or (
+            name.endswith("/latest") and not (self.agent.manifest.versions(name) or newest_record(self.agent, name))
+        )
 
         async def read(name: str) -> tuple[r.Get, Blocks]:
             shared = None if at else await read_shared(self.agent, reader, name, version, user, host, only)
