@@ -8,7 +8,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -128,15 +128,16 @@ class ShareHandler:
                 _commit(upload, keep_last=keep_last, private_to=owners_text("", access.private_to), **proof._asdict())
         return access.root, everything.mark
 
-    async def put_share(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> JsonObject:
+    async def put_share(self, request: PutRequest, content: bytes | Content) -> JsonObject:
         """Store this host's share from a tar archive."""
         from node.watch.shares.writing import ShareUpload
 
-        name, stream = f"{request.kind}/{request.name}", _Blocks(content, asyncio.get_running_loop())
+        name = f"{request.kind}/{request.name}"
+        stream = io.BytesIO(content) if isinstance(content, bytes) else io.BufferedReader(_Blocks(content))
 
         def store() -> None:
             with ShareUpload.opened(self.agent, name, job, save) as upload:
-                upload.add_archive(io.BufferedReader(stream))
+                upload.add_archive(stream)
                 while stream.read(1 << 20):  # raises if the client leaves before the end
                     pass
                 _commit(upload, keep_last=keep_last, private_to="")
@@ -209,22 +210,11 @@ async def _in_thread(work: Callable[[], Any]) -> Any:
 class _Blocks(io.RawIOBase):
     """Lets a thread read the content of a put."""
 
-    def __init__(self, content: bytes | AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> None:
-        self._rest = memoryview(content if isinstance(content, bytes) else b"")
-        self._blocks, self._loop = None if isinstance(content, bytes) else content, loop
+    def __init__(self, content: Content) -> None:
+        self._content = content
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, view: Any) -> int:
-        if isinstance(self._blocks, Content):  # directly, or a slow client would hold one of the shared threads
-            return self._blocks.read_into(memoryview(view))
-        if not self._rest and self._blocks is not None:
-            self._rest = memoryview(asyncio.run_coroutine_threadsafe(self._next(self._blocks), self._loop).result())
-        count = min(len(view), len(self._rest))
-        view[:count], self._rest = self._rest[:count], self._rest[count:]
-        return count
-
-    @staticmethod
-    async def _next(blocks: AsyncIterator[bytes]) -> bytes:
-        return bytes(await anext(blocks, b""))
+        return self._content.read_into(memoryview(view))

@@ -22,7 +22,7 @@ def test_a_share_is_read_without_the_event_loop() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(b"tail")
-        assert _Blocks(Content(b"head", 4, ours, lambda: None), None).readall() == b"headtail"
+        assert _Blocks(Content(b"head", 4, ours, lambda: None)).readall() == b"headtail"
 
 
 def test_a_client_that_leaves_early_fails_the_read() -> None:
