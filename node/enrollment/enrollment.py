@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
     from protocol.fleet import Fleet
 
+REVOKED_SECONDS = 120  # for a revocation to spread, and for every node to count the revoked one as down
+
 
 class Enrollment:
     """The parts of an agent that admit nodes and share settings. `reload` makes the agent use a new hosts file."""
@@ -70,9 +72,10 @@ class Enrollment:
         (self.configuration if folder == CONFIGS else self.tokens).wake()
 
     def _status_of(self, node: str) -> NodeStatus:
-        """Return a node's status. A revoked node does not count as alive, even before the failure detector notices."""
+        """Return a node's status. A name that was just revoked is free, even before the failure detector notices."""
         context = self._context
-        alive = context.core.members.is_alive(node) and node not in context.revocations
+        is_just_revoked = time.time() < context.revocations.get(node, 0) + REVOKED_SECONDS
+        alive = context.core.members.is_alive(node) and not is_just_revoked
         return NodeStatus(node in context.fleet.hosts, context.fleet.host(node).ephemeral, alive)
 
     def _prepare_from_thread(self, request: JoinRequest, grant: TokenGrant) -> None:

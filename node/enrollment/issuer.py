@@ -168,7 +168,8 @@ class Issuer:
         """Check the name of a joiner with a valid token, and return its rights. Raises JoinRejectedError."""
         former = request.former
         status = self._status_of(request.node)
-        if former is None or former.is_revoked:
+        # `prepare` checks an expired guest's name by its token, because that guest itself may still count as alive.
+        if former is None or former.is_revoked or (former.has_lapsed and not grant.scope):
             self._refuse_taken_name(request.node, status)
         scope = replace(parse_scope(grant.scope), token_id=request.token_id) if grant.scope else None
         granted = Rights(grant.ephemeral or (status.listed and status.ephemeral), grant.joined_at, scope)
