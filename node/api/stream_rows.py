@@ -67,11 +67,10 @@ class StreamRows:
 
     async def snapshots(self, name: str, keep_last: int = 0) -> list[SnapshotRow]:
         view = self.view
-        reasons = reasons_for(view, name, keep_last)
+        snapshots = snapshots_of(view, name)
+        reasons = reasons_for(view, name, snapshots, keep_last)
         rows: list[SnapshotRow] = []
-        for index in snapshots_of(view, name):
-            if index.key not in reasons:  # the manifest's thread has just committed it
-                continue
+        for index in snapshots:
             retention = kept_facts(reasons[index.key])
             described = self.snapshot(index)
             was_stored = described["durable"] or view.was_stored(index)

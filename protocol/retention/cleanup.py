@@ -129,15 +129,13 @@ def _snapshots(view: StreamView, run: str, writing: Collection[str]) -> Iterator
         snapshots = order.snapshots_of(view, stream)
         with_checkpoint = [index for index in snapshots if Summary.of(index).checkpoint]
         needed = [*_through_durable(view, snapshots), *_through_durable(view, with_checkpoint)]
-        reasons = reasons_for(view, stream)
-        epochs = view.epochs(stream)
+        reasons = reasons_for(view, stream, snapshots)
+        active = {name for name, epoch in view.epochs(stream).items() if pruning.is_active(view, epoch)}
         for index in snapshots:
-            if index.key not in reasons:  # it was retired since the first read
-                continue
             obstacle = ""
             if index in needed:
                 obstacle = NEEDED
-            elif stream in writing or pruning.is_active(view, epochs[position_of(index.name).epoch]):
+            elif stream in writing or position_of(index.name).epoch in active:
                 obstacle = WRITTEN
             yield snapshot_id(index), [index], reasons[index.key], obstacle
 

@@ -86,9 +86,8 @@ class WatchPolicy:
             *(Kept(index, Rule.BEFORE_DELETION) for index in before_deletion(history)),
         ]
 
-    def kept_against_guests(self) -> list[Kept]:
+    def kept_against_guests(self, kept: list[Kept]) -> list[Kept]:
         """Return the protected snapshots that `explain` omits in favor of a guest's. Members do not release them."""
-        kept = self.explain(self._history)
         kept_keys = {each.index.key for each in kept}
         may_end = releasable(self._view, self.protected, kept)
         staying = [each for each in self.protected if each not in may_end]

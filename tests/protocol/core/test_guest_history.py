@@ -298,7 +298,7 @@ def test_a_member_releases_no_protection_in_favor_of_a_guests_steps() -> None:
         newest = run.save(step, keep_last=1)
         run.post([holding.declared(holding.protection(newest, Cause.SHRANK, run.alpha.now_ms))])
     assert WatchPolicy(run.view, STREAM, order.history_of(run.view, newest), 1).decisions() == []
-    reasons = reasons_for(run.view, STREAM)
+    reasons = reasons_for(run.view, STREAM, order.snapshots_of(run.view, STREAM))
     assert [reasons[index.key][0].rule for index in order.snapshots_of(run.view, STREAM)[1:]] == [Rule.PROTECTED] * 4
 
 

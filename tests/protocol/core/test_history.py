@@ -88,7 +88,7 @@ class Run(Writing):
         return sorted({summary.step for summary in self.summaries()})
 
     def reason(self, index):
-        return reasons_for(self.view, STREAM)[index.key][0]
+        return reasons_for(self.view, STREAM, order.snapshots_of(self.view, STREAM))[index.key][0]
 
 
 def test_the_last_saves_stay_however_many_logs_change_after_them():
