@@ -145,8 +145,8 @@ class Throttle:
         turn.wait(None if at is None else max(at - now, 0.0002))
 
     def _pass_on(self, turn: threading.Condition) -> None:
-        """If the departing thread was the timer, wake another waiting thread to replace it."""
-        if self._timing is turn:
+        """Wake a waiting thread to be the timer, unless one is. It may depart at once, and then wakes the next."""
+        if self._timing in (None, turn):
             self._timing = None
             for other in self._waiting.values():
                 other.notify()
