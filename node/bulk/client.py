@@ -95,6 +95,7 @@ class Connection:
     peer: NodeId
     stream: Stream
     reused: bool = False
+    closes: bool = False  # the peer closes it after the last response
     idle_since: float = 0.0
     round_trips: RoundTrips = field(default_factory=RoundTrips)
     serial: int = 0  # of our certificate when it was opened; the peer applies that one's scope
@@ -109,6 +110,7 @@ class Connection:
             head = read_head(self.stream)
             if head.status < 100:
                 raise BadHeadError("the response has no valid status")
+            self.closes = head.closes
             self.stream.flow()
             self.stream.expect_acknowledged(0)  # a receiver with a busy disk may stall for longer
             return head
@@ -188,7 +190,7 @@ class Connections:
         with self._lock:
             kept = self._kept.setdefault(connection.peer, [])
             space = len(kept) < KEPT_PER_PEER_MAX and sum(map(len, self._kept.values())) < KEPT_MAX
-            if space and not self._closed and not job.cancelled:
+            if space and not (self._closed or job.cancelled or connection.closes):
                 kept.append(connection)
                 return
         connection.stream.close()

@@ -160,7 +160,7 @@ class Fetcher:
             reader.close()
 
     def _get_runs(self, connection: Connection, partial: Partial, reader: RunReader) -> None:
-        while not self._disk_error and (run := self._next_run()):
+        while not (self._disk_error or connection.closes) and (run := self._next_run()):
             try:
                 reader.get(connection, run)
             except BaseException:

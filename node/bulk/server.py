@@ -70,7 +70,7 @@ from storage.blobstore.direct_writes import chunk_buffer
 from storage.errors import StoreError
 
 CONNECTIONS_MAX = 128  # each has a thread and a 1 MiB send buffer; the core admits 64 uploads at once
-KEPT_MAX = 32  # above this (half the listener's limit), each connection closes after its request
+KEPT_MAX = 32  # above this (half the listener's limit), each connection closes after its payload
 SIDES_UNTIL = 24  # side connections are accepted up to this many connections, so that they never crowd out others
 FAILURES_LISTED_MAX = 1_000  # failures listed in a response: the number of items in one offer
 
@@ -276,13 +276,14 @@ class _Connection:
         if asked := _DIFFERENCE.fullmatch(path):
             digest = bytes.fromhex(asked["digest"])
             return self._with_blob(digest, keep, partial(self._send_xor_delta, asked, head, keep), coming=True)
+        if remains := _REMAINS.fullmatch(path):
+            return self._bytes(self._server.blobstore.remains(bytes.fromhex(remains[1]), int(remains[2])), keep)
+        keep = not head.closes  # regardless of load: after checksums, the request for the payload follows at once
         if blocks:
             digest, first, count = bytes.fromhex(blocks[1]), int(blocks[2] or 0), int(blocks[3] or 0)
             return self._with_blob(digest, keep, lambda blob: self._send_hints(blob, first, count, keep))
         if chunks := _CHUNKS.fullmatch(path):
             return self._chunks(bytes.fromhex(chunks[1]), int(chunks[2] or 0), int(chunks[3] or 0), keep)
-        if remains := _REMAINS.fullmatch(path):
-            return self._bytes(self._server.blobstore.remains(bytes.fromhex(remains[1]), int(remains[2])), keep)
         return self._refuse(404, "no such resource", keep=keep)
 
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:

@@ -306,3 +306,15 @@ def test_an_unknown_link_counts_as_slow() -> None:
     assert worth_comparing(None)
     assert worth_comparing(FAST_BYTES_PER_SECOND - 1)
     assert not worth_comparing(FAST_BYTES_PER_SECOND)
+
+
+def test_a_holder_with_many_connections_still_serves(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
+    """It closes each connection after a request for payload."""
+    monkeypatch.setattr("node.bulk.server.KEPT_MAX", 0)
+    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 1)
+    monkeypatch.setattr("node.bulk.fetcher.STREAMS_MAX", 1)
+    monkeypatch.setattr("node.bulk.range_reader.LIST_PAGE_CHUNKS", 2)
+    old = content_of(4 * MIB)
+    holds_older(pair[0], old)
+    new = changed(old, [chunk * CHUNK_BLOCKS for chunk in range(4)])
+    assert fetched(pair, new) == (new, 4 * BLOCK_BYTES)
