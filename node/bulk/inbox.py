@@ -105,10 +105,6 @@ class Inbox:
             running.abort()
             self._abort_sides(running)
 
-    def is_expected(self, peer: NodeId, transfer: int) -> bool:
-        with self._lock:
-            return (peer, transfer) in self._waiting
-
     def claim(self, peer: NodeId, transfer: int, abort: Callable[[], None]) -> Expected | None:
         """Start receiving a transfer, or return None if it is not expected. The caller must call `finish`."""
         with self._lock:

@@ -62,8 +62,6 @@ class Stream:
     def __init__(self, tls: TlsSocket, peer: str, timeouts: Timeouts) -> None:
         self.peer = peer
         self.timeouts = timeouts
-        self.received_bytes = 0
-        self.sent_bytes = 0
         self._tls = tls
         self._closed = False
         self._ending = threading.Lock()  # keeps `abort` from using a descriptor that was closed and reused
@@ -178,7 +176,6 @@ class Stream:
             raise StreamBrokenError(f"{self.peer} closed the connection") from None
         except (OSError, ValueError) as error:
             raise StreamBrokenError(f"the connection with {self.peer} broke: {error}") from error
-        self.received_bytes += count
         self._watch(count, 0.0)
         return count
 
@@ -219,7 +216,6 @@ class Stream:
                 raise ConnectionClosedError(f"the connection with {self.peer} broke: {error}") from error
             except (OSError, ValueError) as error:
                 raise StreamBrokenError(f"the connection with {self.peer} broke: {error}") from error
-            self.sent_bytes += piece_bytes
             view = view[piece_bytes:]
 
     def delivered(self) -> tuple[int, float]:

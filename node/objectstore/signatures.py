@@ -30,19 +30,18 @@ def sign_v4(
     identity: Credential,
     scope: tuple[str, str],
     now: float,
-    payload: str = UNSIGNED,
     dialect: str = "amz",
 ) -> None:
     """Add the signature to the headers. Pass the path and sorted query as sent. `scope` is (region, service)."""
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
     version = "AWS4" if dialect == "amz" else "GOOG4"
-    headers[f"x-{dialect}-date"], headers[f"x-{dialect}-content-sha256"] = moment, payload
+    headers[f"x-{dialect}-date"], headers[f"x-{dialect}-content-sha256"] = moment, UNSIGNED
     if identity.token:
         headers["x-amz-security-token"] = identity.token
     names = sorted(headers.keys() - {"user-agent", "accept-encoding"})  # proxies modify these
     listed = ";".join(names)
     lines = "".join(f"{name}:{headers[name]}\n" for name in names)
-    request = hashlib.sha256(f"{method}\n{path}\n{query}\n{lines}\n{listed}\n{payload}".encode()).hexdigest()
+    request = hashlib.sha256(f"{method}\n{path}\n{query}\n{lines}\n{listed}\n{UNSIGNED}".encode()).hexdigest()
     valid, scheme = f"{moment[:8]}/{scope[0]}/{scope[1]}/{version.lower()}_request", f"{version}-HMAC-SHA256"
     text = f"{scheme}\n{moment}\n{valid}\n{request}"
     signer = _signer(version + identity.secret, valid).copy()

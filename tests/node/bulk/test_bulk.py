@@ -142,7 +142,7 @@ def test_a_peer_cannot_push_a_transfer_expected_from_another(world: World, a: No
     b.server.inbox.expect("a", 1, parcels([record]))
     c.transfers.upload(Upload(1, "b", parcels([record])))
     assert "not expected from c" in c.heard.upload_end().error
-    assert b.server.inbox.is_expected("a", 1)
+    assert b.server.inbox.claim("a", 1, lambda: None) is not None
 
 
 def test_a_deleted_artifact_is_skipped_with_a_reason(a: Node, b: Node) -> None:
