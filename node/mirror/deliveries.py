@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict
 from hashlib import sha256
@@ -40,10 +41,19 @@ EGRESS_SHARE = 2  # over SSH, a worker uses at most half of this node's egress l
 WORKER_FAILED = Reason(Code.PROGRAM_FAILED, "the delivery worker failed; see the agent's log")
 
 
-def receipt_name(target: Target, record: Record) -> str:
-    """Name the record that marks an artifact as delivered. It hashes the target's address, not its name or key."""
-    place = target.ssh.host if target.ssh else target.node, target.path, sorted(target.paths.items())
+def receipt_name(target: Target, record: Record, targets: Iterable[Target]) -> str:
+    """Name the record that marks an artifact as delivered. It hashes the target's address, not its name or key.
+
+    The user and the port count only if they must tell `targets` apart, so that older receipts stay valid.
+    """
+    place = _place_of(target)
+    if target.ssh and any(other != target and _place_of(other) == place for other in targets):
+        place += [target.ssh.user, target.ssh.port]
     return f"{RESERVED_KIND}/sent/{sha256(json.dumps([*place, record.name]).encode()).hexdigest()[:32]}"
+
+
+def _place_of(target: Target) -> list[object]:
+    return [target.ssh.host if target.ssh else target.node, target.path, sorted(target.paths.items())]
 
 
 def is_complete(record: Record, now_ms: int) -> bool:
@@ -86,11 +96,12 @@ class Deliveries:
     async def _due(self, target: Target, kinds: list[str]) -> tuple[list[Record], int]:
         """Return the artifacts that this node must still send to the target, and how many were scanned."""
         due, seen = [], 0
+        targets = self._context.fleet.targets.values()
         for kind in kinds:
             async for page in self._context.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
                 seen += len(page)
                 for record in (listed.record for listed in page if self._is_ours(listed.record)):
-                    receipt = self._context.core.ctx.current(receipt_name(target, record))
+                    receipt = self._context.core.ctx.current(receipt_name(target, record, targets))
                     sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
                     delivered = isinstance(sent, int) and sent >= record.hlc
                     if not delivered and is_complete(record, self._context.now_ms()):
@@ -148,7 +159,8 @@ class Deliveries:
             await worker.wait()
 
     async def _sent(self, name: str, target: Target, record: Record, kept: int) -> None:
-        await self._context.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))
+        receipt = receipt_name(target, record, self._context.fleet.targets.values())
+        await self._context.ask(lambda number: Declare(number, receipt, (("stamp", record.hlc),)))
         facts = self.standing[name]
         pending, pending_bytes = facts["pending"] - 1, facts["pending_bytes"] - record.size
         facts.update({"pending": pending, "pending_bytes": pending_bytes, "sent_at": time.time()})
