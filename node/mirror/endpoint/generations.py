@@ -18,6 +18,7 @@ from node.mirror.endpoint.channel import EndpointError, reason
 from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import exchange
 from node.mirror.endpoint.folder import READING, Folder, descend, joined
+from node.mirror.endpoint.sqlite_files import database_of
 from node.mirror.endpoint.staging import Staging, sync_folders
 
 EARLIER = "earlier-"
@@ -29,6 +30,9 @@ def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
     """Yield a clone of the destination, and swap it in when the block ends."""
     name = f"{EARLIER}{time.time_ns()}"
     found = list(_walk(place.folder))
+    for path, _ in found:  # SQLite would delete only one link to a log, and replay the other later
+        if (database := database_of(path)) and place.folder.is_database_in_use(database):
+            raise EndpointError(f"{place.path}/{database} is a database in use; keep it elsewhere, or omit --whole")
     staged = [os.lstat(each.name, dir_fd=staging.descriptor) for each in staging.ready.values() if each.name]
     sent = [now for path, now in found if (row := place.own_row(path)) and (row.fits(now) or stat.S_ISLNK(now.st_mode))]
     with open(os.open(f"{name}.json", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=place.state), "w") as file:

@@ -33,7 +33,10 @@ class SourceFile:
             self.entry = self._seen if is_settled(status) and not written else self._seen._replace(mark="")
             pages = status.st_size % 512 == 0 and os.pread(self.descriptor, len(SQLITE_MAGIC), 0) == SQLITE_MAGIC
             if pages and (written or folder.has_log(path)):
-                self._take_snapshot(folder, path)
+                try:
+                    self._take_snapshot(folder, path)
+                except FileNotFoundError as error:  # of `tempfile`; the sender would take the database for deleted
+                    raise OSError(f"it is a database that cannot be copied: {error}") from None
             elif written and not growing:
                 raise OSError(BEING_WRITTEN)
         except BaseException:

@@ -10,7 +10,7 @@ from node.mirror.endpoint.access import is_ours, is_within
 from node.mirror.endpoint.channel import EndpointError, reason
 from node.mirror.endpoint.disk import PIECE_BYTES
 from node.mirror.endpoint.folder import ABSENT, Folder, LinkedFolder, ancestors, descend, joined
-from node.mirror.endpoint.sqlite_files import SIDECARS
+from node.mirror.endpoint.sqlite_files import database_of
 
 FILE, FOLDER, LINK = "f", "d", "l"
 ENTRIES_MAX = 1_000_000  # a receiver needs 1.5 KiB per entry
@@ -217,7 +217,7 @@ class Tree:
         self._followed[path] = target
 
     def _entry(self, folder: Folder, path: str, status: os.stat_result, changed: set[str]) -> Entry | None:
-        database = path if self.only else path.rpartition("-")[0] if path.endswith(SIDECARS) else ""
+        database = path if self.only else database_of(path)
         if database and folder.has_log(database):  # the database's stat does not reflect writes to its log
             changed.add(database)
             if self.only:

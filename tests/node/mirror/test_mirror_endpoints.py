@@ -415,3 +415,27 @@ def test_the_code_sent_over_ssh_is_python_3_8_and_imports_only_earlier_modules()
         assert {node.module for node in nodes if isinstance(node, ast.ImportFrom)} <= known
         assert {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names} <= known
         known.add(f"{endpoint.__name__}.{name}")
+
+
+def test_a_swap_waits_for_a_transaction_at_the_destination(
+    here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second link to the journal would survive the commit, and undo it."""
+    monkeypatch.chdir(there)
+    with closing(sqlite3.connect("games.db")) as database:
+        database.executescript("CREATE TABLE games (id); BEGIN; INSERT INTO games VALUES (1);")
+        why = mirrored(write(here, {"a": b"newer"}), there, whole=True).why
+        database.commit()
+    with closing(sqlite3.connect("games.db")) as database:
+        assert database.execute("SELECT id FROM games").fetchall() == [(1,)]
+    assert "games.db" in why
+    mirrored(here, there, whole=True)
+    assert (there / "a").read_bytes() == b"newer"
+
+
+def test_a_database_that_cannot_be_copied_is_reported(here: Path, there: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`tempfile` also raises FileNotFoundError if the disk is full."""
+    monkeypatch.setattr(tempfile, "tempdir", str(here.parent / "missing"))
+    with closing(sqlite3.connect(here / "games.db")) as database:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (id);")
+        assert list(mirrored(here, there).outcome.left) == ["games.db"]
