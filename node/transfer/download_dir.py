@@ -15,10 +15,10 @@ from itertools import count
 from node.mirror.endpoint.access import WRITE, Access, is_ours
 from node.mirror.endpoint.disk import pieces
 from node.mirror.endpoint.folder import LISTING, READING, Folder, descend, link_or_rename
-from node.mirror.endpoint.sqlite_files import SQLITE_LOGS
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, database_of
 from node.objectstore.values import Info
 from node.transfer.jobs import TransferError
-from node.transfer.upload_dir import PARTIAL, is_database_in_use
+from node.transfer.upload_dir import PARTIAL, belongs_to_database_in_use, is_database_in_use
 from protocol.errors import Code
 
 NAME_BYTES_MAX = 255
@@ -93,7 +93,7 @@ class DownloadPath:
 
     def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
         """Move a complete file into place. Return the path where the replaced file is kept, or ""."""
-        if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
+        if belongs_to_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
             raise TransferError(
                 f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE
             )
@@ -116,9 +116,10 @@ class DownloadPath:
 
     def _logs_are_downloads(self) -> bool:
         """Return whether the SQLite logs beside the file were downloaded too, judging by their synthetic mtimes."""
+        database = database_of(self.name) or self.name
         for ending in SQLITE_LOGS:
             with suppress(OSError):
-                log = os.lstat(self.name + ending, dir_fd=self.folder)
+                log = os.lstat(database + ending, dir_fd=self.folder)
                 if log.st_size and (log.st_mtime_ns % 1000 or not log.st_mtime_ns % 10**9):
                     return False
         return True

@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from node.mirror.endpoint.access import READ, Access, is_ours
-from node.mirror.endpoint.disk import is_settled
-from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
+from node.mirror.endpoint.disk import has_writer, is_settled
+from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC, database_of
 from node.transfer.jobs import SHARED, TransferError
 from node.transfer.partition import Entry
 from protocol.errors import Code, code_of
@@ -87,15 +87,11 @@ class FileSource:
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor, self._path = descriptor, path
         self.status = os.fstat(descriptor)
+        self.version = _version(self.status)  # includes the ctime, which programs cannot set back
 
     @property
     def size(self) -> int:
         return self.status.st_size
-
-    @property
-    def version(self) -> str:
-        """Identify the content by stat. This includes the ctime, which programs cannot set back."""
-        return _version(self.status)
 
     def read_into(self, view: memoryview, offset: int) -> int:
         filled = 0
@@ -104,7 +100,7 @@ class FileSource:
         return filled
 
     def check(self) -> None:
-        if _version(os.fstat(self._descriptor)) != self.version:
+        if _version(os.fstat(self._descriptor)) != _version(self.status):
             raise TransferError(f"{self._path} changed while it was read", Code.FILE_CHANGING)
 
     def close(self) -> None:
@@ -120,10 +116,12 @@ def opened(path: str, access: Access) -> FileSource:
         source = FileSource(descriptor, path)
         if not stat.S_ISREG(source.status.st_mode):
             raise TransferError(f"{path} is not a regular file, so a bucket cannot store it", Code.UNSUPPORTED_FILE)
-        if is_database_in_use(descriptor, path):
+        if belongs_to_database_in_use(descriptor, os.path.realpath(path)):
             raise TransferError(
                 f"{path} is a database in use; `spore put` takes a consistent snapshot", Code.FILE_IN_USE
             )
+        if has_writer(descriptor):  # a write through a memory map may leave the stat as it is
+            source.version += f"-{os.urandom(8).hex()}"
         for _ in range(SETTLE_POLLS):
             if is_settled(source.status):
                 break
@@ -132,6 +130,15 @@ def opened(path: str, access: Access) -> FileSource:
         os.close(descriptor)
         raise
     return source
+
+
+def belongs_to_database_in_use(descriptor: int, path: str) -> bool:
+    """Whether a file is a database in use, or its log, which SQLite would replay onto any other version."""
+    database = database_of(path)
+    if not os.path.isfile(database):
+        return is_database_in_use(descriptor, path)
+    with open(database, "rb") as file:
+        return is_database_in_use(file.fileno(), database)
 
 
 def is_database_in_use(descriptor: int, path: str) -> bool:

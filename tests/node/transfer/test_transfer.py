@@ -1,6 +1,7 @@
 """`spore transfer` in the user's own process: results, reports, and protection against malicious keys."""
 
 import json
+import mmap
 import os
 import shlex
 import signal
@@ -338,3 +339,30 @@ def test_a_usage_error_is_one_sentence(
     done = Command(store.env, *({"URL": url, "NEW": tmp_path / "new"}.get(each, each) for each in arguments)).ended()
     assert (done.returncode, words in one_sentence(done.stderr)) == (2, True), done.stderr
     assert not (tmp_path / "new").exists()
+
+
+def test_no_file_of_a_database_in_use_is_uploaded(store: Store, url: str, tmp_path: Path) -> None:
+    """A log would stay in the bucket, and SQLite would replay it onto a later version."""
+    (tmp_path / "latest.db").symlink_to("games.db")
+    with closing(sqlite3.connect(tmp_path / "games.db")) as database:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (id);")
+        moved(store, tmp_path, url, code=1)
+    assert sorted(store.contents(url)) == []
+
+
+def test_the_log_of_a_database_in_use_is_not_replaced(store: Store, url: str, tmp_path: Path) -> None:
+    for name in ("games.db-wal", "games.db-shm"):
+        store.write(f"{url}/{name}", b"another")
+    with closing(sqlite3.connect(tmp_path / "games.db")) as database:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (id);")
+        assert moved(store, url, tmp_path, "--overwrite", code=1)["moved_files"] == 0
+
+
+def test_a_write_through_a_memory_map_is_sent(store: Store, url: str, tmp_path: Path) -> None:
+    """Only the first write to a page changes the file's times."""
+    with (fill(tmp_path, {"array": b"000"}) / "array").open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:
+        array[:] = b"old"
+        moved(store, tmp_path, url)
+        array[:] = b"new"
+    moved(store, tmp_path, url)
+    assert store.contents(url) == {"array": b"new"}
