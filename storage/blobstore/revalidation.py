@@ -128,7 +128,9 @@ class Revalidator:
 
     def open(self, place: Place, least: Confidence = Confidence.LIKELY) -> FileBlob | FolderBlob | None:
         """Open a stored file if it is at least `least` certain to be intact. A modified file is unregistered."""
-        return self.trees.open(place) if is_folder_path(place.path) else self._open_file(place, least)
+        if is_folder_path(place.path):
+            return self.trees.open(place, rescan=least is Confidence.SAME)
+        return self._open_file(place, least)
 
     def _open_file(self, place: Place, least: Confidence) -> FileBlob | None:
         self.places.renames.wait_for(place.path)
@@ -187,8 +189,7 @@ class Revalidator:
             return place
         if not place.size:  # it was assembled from a snapshot, and has no digest
             return replace(place, inode=tree.mark) if self.recognise_derived(place.path) else None
-        self.trees.forget_opened(0.0)  # a cached listing would hide the change
-        self.trees.open(place)
+        self.trees.open(place, rescan=True)
         now = self.places.at(place.path)
         return now if now is not None and now.inode == tree.mark else None
 

@@ -91,9 +91,12 @@ class Trees:
 
     # Reading
 
-    def open(self, place: Place) -> FolderBlob | None:
+    def open(self, place: Place, rescan: bool = False) -> FolderBlob | None:
         """Open a directory as an archive. If its stat changed, hash it, and unregister it if its content differs."""
         self.places.renames.wait_for(place.path)
+        if rescan:
+            with self._lock:
+                self._opened.pop(place.path, None)
         opened = self._cached(place)
         if opened is None:
             with self._opening[hash(place.path) % OPENED_MAX]:
@@ -154,9 +157,7 @@ class Trees:
 
     def _forget(self, place: Place, why: str) -> None:
         """Revalidate a directory in which a file changed while it was served."""
-        with self._lock:
-            self._opened.pop(place.path, None)
-        self.open(place)
+        self.open(place, rescan=True)
 
     def forget_opened(self, age_seconds: float = OPENED_SECONDS) -> None:
         with self._lock:

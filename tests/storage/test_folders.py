@@ -371,3 +371,12 @@ def test_without_a_reliable_syncfs_each_file_and_directory_is_synced(tmp_path: P
     receiver.publish(bring(origin, receiver, accepted), PATH)
     for files, folder in ((here, origin.root / accepted.source.place.path), (there, receiver.root / PATH)):
         assert {path.name for path in (folder, *folder.rglob("*")) if path.stat().st_ino not in files.synced} == set()
+
+
+def test_a_holder_does_not_confirm_a_directory_from_its_cached_listing(origin: Bench, receiver: Bench) -> None:
+    write_folder(origin.root / PATH)
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
+    receiver.publish(record, PATH)
+    assert receiver.blobstore.held_among([record.digest]) == (record.digest,)
+    (receiver.root / PATH / "model.safetensors").write_bytes(b"overwritten")
+    assert receiver.blobstore.held_among([record.digest]) == ()
