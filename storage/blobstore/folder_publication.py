@@ -21,7 +21,7 @@ from protocol.effects import Publication
 from protocol.errors import reason_of
 from protocol.values import Place, Record
 from storage.archive.layout import Layout
-from storage.archive.tree import ArchiveFile, Source, Tree, TreeMaker, read_tree, sync_tree
+from storage.archive.tree import ArchiveFile, Tree, TreeMaker, read_tree, sync_tree
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobs import OpenBlob
 from storage.blobstore.claims import Claims
@@ -212,7 +212,9 @@ class FolderPublisher:
             return temp_file if linked else None
 
         try:
-            return self._unpack(record, BlobSource(self.trees, blob, link), path)
+            source = BlobSource(self.trees, blob, link)
+            maker = begin_tree(self.trees, self.space, record, source, path)
+            return _TempFile(path, maker.finish(source), maker.layout)
         finally:
             for temp_file in links:
                 discard_temp_file(self.trees.files, temp_file)
@@ -223,7 +225,9 @@ class FolderPublisher:
         try:
             if leaves := self.staging.leaves(record):
                 self.lookups.save_leaves(record.digest, leaves)
-            temp_file = self._sync(record, self._unpack(record, StagedSource(files, staging, staged), path, maker))
+            maker = maker or begin_tree(self.trees, self.space, record, staged, path)
+            tree = maker.finish(StagedSource(files, staging, staged))
+            temp_file = self._sync(record, _TempFile(path, tree, maker.layout))
             remove_parts(files, staging, len(staged.parts))
             self.staging.forget(record.digest)
             return temp_file
@@ -233,11 +237,6 @@ class FolderPublisher:
             raise
         finally:
             staged.close()
-
-    def _unpack(self, record: Record, source: Source, path: Path, maker: TreeMaker | None = None) -> _TempFile:
-        if maker is None:
-            maker = begin_tree(self.trees, self.space, record, source.read, path)
-        return _TempFile(path, maker.finish(source), maker.layout)
 
     def _sync(self, record: Record, temp_file: _TempFile) -> _TempFile:
         if umask := umask_of(record):  # the saved listing keeps the original mode, which the digest covers

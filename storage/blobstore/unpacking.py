@@ -16,8 +16,8 @@ from pathlib import Path
 from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.clock import modified_ns
 from protocol.values import ChunkRange, Record
-from storage.archive.layout import Layout, Read, find_listing, read_listing
-from storage.archive.tree import TreeMaker
+from storage.archive.layout import Layout, find_listing, read_listing
+from storage.archive.tree import Source, TreeMaker
 from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.blobstore.trees import Trees
@@ -98,13 +98,14 @@ class Unpacking:
         self._listing = ChunkRange(first, chunk_count(size) - first)
         if lacking := self._lacking(self._listing):
             return lacking
-        self._maker = begin_tree(self._trees, self._space, self._record, read, self._trees.temp_file())
+        self._maker = begin_tree(self._trees, self._space, self._record, self._staged, self._trees.temp_file())
         self.layout = self._maker.layout
         return ()
 
 
-def begin_tree(trees: Trees, space: DiskSpace, record: Record, read: Read, path: Path) -> TreeMaker:
+def begin_tree(trees: Trees, space: DiskSpace, record: Record, source: Source | StagedBytes, path: Path) -> TreeMaker:
     """Start extracting an archive at a fresh path. Raises StoreError, for example if the disk is full."""
-    layout = Layout(read_listing(record.size, read))
-    space.require_local(sum(entry.size for entry in layout.listing.entries))
+    layout = Layout(read_listing(record.size, source.read))
+    renamed_bytes = sum(part.size for part in source.parts) if isinstance(source, StagedBytes) else 0
+    space.require_local(sum(entry.size for entry in layout.listing.entries) - renamed_bytes)
     return TreeMaker(trees.files, layout, path, modified_ns(record))

@@ -17,6 +17,7 @@ from protocol.names import is_held
 from storage.archive.layout import ALIGNED_BYTES
 from storage.archive.tree import Tree, read_tree
 from storage.blobstore import trees
+from storage.blobstore.disk_space import DiskUsage
 from storage.blobstore.locations import Places
 from storage.errors import FileChangingError
 from storage.files import FileLayer
@@ -380,3 +381,12 @@ def test_a_holder_does_not_confirm_a_directory_from_its_cached_listing(origin: B
     assert receiver.blobstore.held_among([record.digest]) == (record.digest,)
     (receiver.root / PATH / "model.safetensors").write_bytes(b"overwritten")
     assert receiver.blobstore.held_among([record.digest]) == ()
+
+
+def test_a_received_directory_needs_no_second_space_for_its_large_files(origin: Bench, tmp_path: Path) -> None:
+    usage = DiskUsage(0, 2 * ALIGNED_BYTES)
+    receiver = Bench(tmp_path / "small", usage=lambda: usage)
+    write_folder(origin.root / PATH, {"model.safetensors": bytes(ALIGNED_BYTES)})
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
+    usage = DiskUsage(record.size, usage.total_bytes - record.size)
+    assert receiver.publish(record, PATH).failed == ()
