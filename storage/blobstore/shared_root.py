@@ -15,7 +15,7 @@ from pathlib import Path
 
 from protocol.names import NODE_PATTERN, OWN_FOLDER, PRIVATE_FOLDERS, is_folder_path, private_facts
 from protocol.values import Digest, NodeId, Place, Record
-from storage.archive.tree import read_tree
+from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import Claims
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.locations import Places
@@ -30,7 +30,7 @@ from storage.blobstore.safe_paths import (
     signature_of,
 )
 from storage.blobstore.store import Store
-from storage.blobstore.trees import Trees
+from storage.blobstore.trees import Trees, without_modes
 from storage.errors import BlobChangedError, FileGoneError, storage_errors
 from storage.files import FileLayer, opened, write_synced
 from storage.mounts import network_file_system
@@ -128,15 +128,19 @@ class SharedRoot:
             folder = self.store.root / relpath
             tree = read_tree(folder)
             claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
-            if (
-                claims.proves(*state, record.digest)
-                or self.trees.hash(folder, tree, saved_layout(self.trees, record.digest, tree)).digest == record.digest
-            ):
+            layout = saved_layout(self.trees, record.digest, tree)
+            is_claimed = claims.proves(*state, record.digest) and self._has_files_of(record.digest, folder, tree)
+            if is_claimed or self.trees.hash(folder, tree, layout).digest == record.digest:
                 place = self.trees.place_at(relpath, record.digest, record.size, tree)
                 place = replace(place, published=claims.published(*state))
                 self.places.remember(place)
                 return place
         return None
+
+    def _has_files_of(self, digest: Digest, folder: Path, tree: Tree) -> bool:
+        """A claim states only the newest mtime, which the deletion of a file need not change."""
+        listing = self.trees.saved_listing(digest)
+        return listing is not None and without_modes(listing) == without_modes(with_link_targets(folder, tree).listing)
 
     def _hashes_to(self, place: Place) -> bool:
         with suppress(FileGoneError), storage_errors(f"hash {place.path}"):

@@ -301,7 +301,7 @@ class Trees:
         stored = {name[:64] for name in names if not name.endswith(".json")}
         for name in names:
             is_unused = tidies_listings and name[:64] not in stored and self._is_stale_listing(name)
-            if is_unused or name.startswith(f"draft-{self.store.node}-"):
+            if is_unused or name.rpartition("-")[0] == f"draft-{self.store.node}":
                 self._clear(name)
 
     def _is_stale_listing(self, name: str) -> bool:

@@ -390,3 +390,20 @@ def test_a_received_directory_needs_no_second_space_for_its_large_files(origin: 
     record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     usage = DiskUsage(record.size, usage.total_bytes - record.size)
     assert receiver.publish(record, PATH).failed == ()
+
+
+def test_a_root_peer_does_not_index_a_directory_that_has_lost_a_file(origin: Bench, tmp_path: Path) -> None:
+    one, other = (Bench(tmp_path, node=node, shared=True) for node in ("one", "other"))
+    write_folder(origin.root / PATH)
+    record = bring(origin, one, origin.blobstore.accept_folder(PATH))
+    one.publish(record, PATH)
+    assert other.blobstore.root_peers.index(record, PATH) is not None
+    (one.root / PATH / "model.safetensors").unlink()
+    assert other.blobstore.root_peers.index(record, PATH) is None
+
+
+def test_a_start_leaves_the_temp_directory_of_a_root_peer_with_a_longer_name(tmp_path: Path) -> None:
+    benches = [Bench(tmp_path, node=node, shared=True) for node in ("gpu", "gpu-2")]
+    folders = [write_folder(bench.blobstore.trees.temp_file()) for bench in benches]
+    benches[0].blobstore.sweep()
+    assert [folder.exists() for folder in folders] == [False, True]
