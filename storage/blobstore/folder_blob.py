@@ -10,7 +10,7 @@ from pathlib import Path
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
 from storage.archive.layout import Layout
-from storage.archive.tree import Tree
+from storage.archive.tree import Tree, clamp_time_ns
 from storage.errors import BlobChangedError, failure
 from storage.portable.headers import ZEROS
 from storage.portable.no_follow import FILE_FLAGS
@@ -106,7 +106,7 @@ class FolderBlob(ArchiveBlob):
 
     def _require(self, fd: int, index: int) -> None:
         status = os.fstat(fd)
-        if self._tree.stamp(index) != (status.st_ino, status.st_size, status.st_mtime_ns):
+        if self._tree.stamp(index) != (status.st_ino, status.st_size, clamp_time_ns(status.st_mtime_ns)):
             raise self._broken(f"{self.layout.listing.entries[index].path[:80]} was changed")
 
     def _broken(self, why: str) -> BlobChangedError:

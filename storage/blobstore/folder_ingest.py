@@ -109,7 +109,7 @@ class Pins:
         return True
 
     def _copy(self, source: str, target: str, size: int) -> bool:
-        self._copied_bytes += size
+        self._copied_bytes += size or 1  # `tree` must also notice the copy of an empty file
         if self._copied_bytes > self.copy_max_bytes:
             return False
         with self._new(source, target) as (source_fd, fd):

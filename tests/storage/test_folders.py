@@ -407,3 +407,21 @@ def test_a_start_leaves_the_temp_directory_of_a_root_peer_with_a_longer_name(tmp
     folders = [write_folder(bench.blobstore.trees.temp_file()) for bench in benches]
     benches[0].blobstore.sweep()
     assert [folder.exists() for folder in folders] == [False, True]
+
+
+def test_an_empty_file_that_cannot_be_linked_is_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def link_unless_empty(source: str, target: str, follow_symlinks: bool) -> None:
+        if not os.path.getsize(source):
+            raise OSError(errno.EPERM, "it belongs to another user")
+        link(source, target)
+
+    bench = Bench(tmp_path, PlainFiles())
+    write_folder(bench.root / PATH)
+    link = os.link
+    monkeypatch.setattr(os, "link", link_unless_empty)
+    assert bench.read(bench.blobstore.accept_folder(PATH).digest)
+
+
+def test_a_directory_with_a_time_after_2262_is_ingested(origin: Bench) -> None:
+    os.utime(write_folder(origin.root / PATH) / ".metadata", (10**10, 10**10))
+    assert origin.read(origin.blobstore.accept_folder(PATH).digest)
