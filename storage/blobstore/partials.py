@@ -257,7 +257,11 @@ class ChunkedPartial:
                 pending = frozenset(self._unmarked)
             if len(pending) < chunks_min:
                 return
-            self.sync(pending)
+            try:
+                self.staged.sync(True, pending)
+            except OSError:
+                self.distrust()
+                raise
             for index in sorted(pending):
                 self._marked.add(index)
             if not self._name_durable:
@@ -276,19 +280,13 @@ class ChunkedPartial:
             with suppress(OSError):  # an optimization
                 self.staged.drop_cached([self._cached.popleft() for _ in range(excess)])
 
-    def sync(self, pending: frozenset[int] | None = None, data_only: bool = True) -> None:
-        """Sync the data. On failure, unsynced chunks count as missing: the kernel may have dropped their pages."""
-        try:
-            self.staged.sync(data_only, pending)
-        except OSError:
-            self.distrust(pending)
-            raise
-
-    def distrust(self, pending: frozenset[int] | None = None) -> None:
-        with self._changed:
-            for index in self._unmarked if pending is None else pending:
+    def distrust(self) -> None:
+        """After a failed sync, count all unmarked chunks as missing. The cache may still have what the disk lacks."""
+        with self._changed, suppress(OSError):
+            for index in self._unmarked:
                 self._written.discard(index)
-            self._unmarked -= self._unmarked if pending is None else pending
+            self._unmarked.clear()
+            self._files.unlink(sidecar(self._path, "hints"))
 
     def close(self) -> None:
         """Persist the progress for a later attempt. A complete artifact is synced by its publication instead."""

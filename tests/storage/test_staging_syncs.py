@@ -1,5 +1,6 @@
 """A sync of a staging file does not stop the other connections, and forwarded chunks leave the page cache."""
 
+import errno
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -63,3 +64,18 @@ def test_forwarded_chunks_stay_cached_only_for_a_local_program(tmp_path: Path, s
         assert uploads.read("origin", 1, index, chunk)
     uploads.drop_all()
     assert files.dropped == ([(0, WRITE_BACK_CHUNKS * CHUNK_BYTES)] if spare else [])
+
+
+def test_a_retry_does_not_publish_chunks_whose_sync_failed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Linux reports a failed write-back once, and keeps serving the lost pages from its cache."""
+
+    def fail(fd: int) -> None:
+        raise OSError(errno.EIO, "")
+
+    bench = Bench(tmp_path)
+    record = bench.arrive(some_bytes(2 * CHUNK_BYTES))
+    with monkeypatch.context() as patched:
+        patched.setattr(bench.files, "fsync", fail)
+        assert bench.publish(record).failed
+    for _ in range(2):  # the second attempt opens the staging files again
+        assert bench.publish(record).failed
