@@ -194,5 +194,5 @@ def write_blob(blob: Blob, fd: int) -> None:
     while done < blob.size:
         count = blob.read_into(buffer, done)
         blob.check()
-        os.pwrite(fd, buffer[:count], done)
+        FileLayer().pwrite(fd, buffer[:count], done)
         done += count

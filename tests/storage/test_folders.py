@@ -425,3 +425,12 @@ def test_an_empty_file_that_cannot_be_linked_is_copied(tmp_path: Path, monkeypat
 def test_a_directory_with_a_time_after_2262_is_ingested(origin: Bench) -> None:
     os.utime(write_folder(origin.root / PATH) / ".metadata", (10**10, 10**10))
     assert origin.read(origin.blobstore.accept_folder(PATH).digest)
+
+
+def test_a_short_write_leaves_no_gap_in_an_archive(origin: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_folder(origin.root / PATH)
+    record = record_of(origin.blobstore.accept_folder(PATH))
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda fd, content, offset: pwrite(fd, content[:500_000], offset))
+    is_complete = origin.blobstore.archive_file(record).read_bytes() == origin.read(record.digest)
+    assert is_complete
