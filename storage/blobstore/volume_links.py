@@ -158,9 +158,10 @@ class VolumeLinks:
         for folder in {path.parent for path in needed}:
             with suppress(OSError), _opened(folder) as fd:
                 os.utime(fd)
+        needed_names = {path.name for path in needed}  # they are random, and a directory may have several paths
         for folder, names in found.items():
             if folder.name == self._owner or _is_abandoned(folder, names):
-                self._delete(folder, [name for name in names if folder / name not in needed])
+                self._delete(folder, {*names} - needed_names)
 
 
 def open_regular(files: FileLayer, path: Path) -> tuple[int, os.stat_result]:

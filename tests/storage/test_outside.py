@@ -197,3 +197,11 @@ def test_a_stalled_upload_does_not_keep_the_space_of_a_file_that_was_given_up(tm
         assert not os.path.samestat(os.fstat(blob.fileno()), volume.file.stat())
         with pytest.raises(BlobChangedError):
             whole(blob)
+
+
+def test_tidying_a_volume_under_a_second_path_keeps_the_held_files(tmp_path: Path) -> None:
+    volume = Volume(tmp_path)
+    place = volume.place()
+    (tmp_path / "second-mount").symlink_to(tmp_path)
+    volume.bench.blobstore.tidy_volumes([tmp_path / "second-mount" / "volume"])
+    assert volume.read(place) is not None
