@@ -110,7 +110,7 @@ async def _empty(context: AgentContext, run: str, last: str) -> bool:
         return False
     if unlinking := [*context.unlinking]:
         await asyncio.wait(unlinking)
-    others = {*core.streams.names(run, shared=False)} - {run, *deleting.streams_of(core.streams, run)}
+    others = deleting.watches_below(core.streams, run)
     await context.in_thread(context.blobstore.trash.empty, run, others)
     return True
 

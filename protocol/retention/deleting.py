@@ -87,6 +87,12 @@ def streams_of(view: StreamView, run: str) -> list[str]:
     return sorted({*saves, *own, *filter(is_output, names)})
 
 
+def watches_below(view: StreamView, run: str) -> set[str]:
+    """Return the other watched directories whose names are below a run's. An erasure of the run would cover them."""
+    names = view.names(run, shared=False) if run.startswith(f"{WATCH_KIND}/") else ()
+    return {*names} - {run, *streams_of(view, run)}
+
+
 def remaining_epochs(view: StreamView, stream: str) -> list[Epoch]:
     """Return the epochs of a stream that have records and are not deleted."""
     epochs = (epoch for epoch in view.epochs(stream).values() if epoch.records)
@@ -173,7 +179,7 @@ def final_deletions(view: StreamView) -> set[tuple[str, Hlc]]:
     final = set()
     for name, deletion in view.trash.records().items():
         is_over = not deletion.undone and view.ctx.now_ms - deletion.at_ms >= KEPT_MS
-        if is_over and view.is_up_to_date() and not _is_by_guest(view, [name]):
+        if is_over and view.is_up_to_date() and not (_is_by_guest(view, [name]) or watches_below(view, deletion.run)):
             final.add((deletion.run, deletion.until))
     return final
 

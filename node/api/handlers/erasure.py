@@ -58,6 +58,9 @@ class ErasureHandler:
             raise not_found(name)
         if any(newest_record(self.agent, each) for each in record_names):
             raise ApiError(f"{name} was written again; stop its writer, and purge it once more", code=Code.CONFLICT)
+        if others := deleting.watches_below(core.streams, name):
+            message = f"{name} is deleted, but a purge would also erase the history of {min(others)}; delete that first"
+            raise ApiError(message, code=Code.CONFLICT)
         return name
 
     async def _confirm(self, node: NodeId, records: list[Record]) -> None:
