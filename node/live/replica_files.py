@@ -343,18 +343,21 @@ class ReplicaFiles:
         """
         stream = version.name
         with self._lock_of(stream), suppress(OSError, StoreError), closing(self._new_temp_file()) as new:
-            self._require_space(stream, place.size, place.path)
             path = self._resolve(place.path)
+            if stream in self.notes or _has_changes_beside(path):
+                return False
+            self._require_space(stream, place.size, place.path)
             shutil.copyfile(path, new.path)
             os.pwrite(new.fd, b"\1\1", FORMAT_VERSIONS.start)
             set_mode(new.fd, path.stat().st_mode | 0o600)
             os.fsync(new.fd)
-            if stream in self.notes or _has_changes_beside(path) or not same_file(place, signature_of(path.lstat())):
+            if _has_changes_beside(path) or not same_file(place, signature_of(path.lstat())):
                 return False
             note = Note(stream, place.path, SQLITE, origin="", hlc=0, inode=0)
             self._save(self._note_of_finished(note, version, new.fd))
             self._blobstore.revalidator.links.release(place.path)
             os.rename(new.path, path)
+            fsync_folder(path.parent)
             self._blobstore.revalidator.withdraw_if_present(place, "its stream has replaced it")
             return True
         return False

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,6 +23,7 @@ from node.live.queries import open_snapshot
 from node.live.replica_files import NoUpdate, ReplicaFiles
 from protocol.composites import Position, index_name
 from protocol.values import Record
+from storage.blobstore.safe_paths import place_of, signature_of
 from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, writer
 from tests.support.live_files import dump_of, program
 
@@ -226,3 +228,17 @@ def test_an_update_that_waits_during_a_removal_still_excludes_later_ones(holder:
     holder.files.remove(STREAM, to_trash=False)
     with awaited:
         assert holder.files._lock_of(STREAM).locked()
+
+
+def test_a_takeover_is_synced_and_is_not_copied_twice(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = holder.path.with_name("whole.db")
+    path.write_bytes(holder.path.read_bytes())
+    version = Record("game/whole.db", 1, "a", b"d" * 32, b"d" * 32, path.stat().st_size)
+    place = place_of(path.name, version.digest, signature_of(path.stat()))
+    holder.blobstore.revalidator = Mock()
+    synced: list[Path] = []
+    monkeypatch.setattr(replica_files, "fsync_folder", synced.append)
+    assert holder.files.take_over(version, place)
+    assert path.parent in synced
+    monkeypatch.setattr("shutil.copyfile", Mock(side_effect=AssertionError))
+    assert not holder.files.take_over(version, place)
