@@ -33,6 +33,8 @@ INCOMPLETE = "incomplete"  # the label of a directory that its writer never fini
 FOLDER_KIND = "spore-folder"  # prefixes the name of a directory artifact, so older releases see an unknown kind
 PART_KIND, INDEX_KIND = "spore-part", "spore-index"  # likewise, for the records of a stream (see composites.py)
 COMPOSITE_NAME = re.compile(rf"(?:{PART_KIND}|{INDEX_KIND})/([^/]+/.+)/[0-9a-f]{{16}}/[0-9a-f]{{8}}")
+OUTPUT_PREFIX = "spore-output-"  # followed by a host's number (see streams/output.py)
+OUTPUT_STREAM = re.compile(rf"watch/[^/]+/{OUTPUT_PREFIX}([0-9]{{1,6}})")
 # A fast path: a name that matches, and has at most `PART_BYTES_MAX` characters, breaks no rule below.
 _PLAIN = re.compile(r"[a-z][a-z0-9_-]{0,31}(?:/[A-Za-z0-9_][A-Za-z0-9_.+=-]*)+")
 
@@ -65,6 +67,11 @@ def called(name: str) -> str:
         return name
     composite = COMPOSITE_NAME.fullmatch(name)
     return composite[1] if composite else name.removeprefix(f"{FOLDER_KIND}/")
+
+
+def is_output(name: str) -> bool:
+    """Whether a name is that of a run's output stream, or of one of its parts or indexes."""
+    return OUTPUT_PREFIX in name and OUTPUT_STREAM.fullmatch(called(name)) is not None
 
 
 def is_incomplete(name: str) -> bool:

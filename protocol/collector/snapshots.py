@@ -10,7 +10,7 @@ from protocol.clock import stamp_ms
 from protocol.collector.entries import run_of
 from protocol.collector.margins import THINNING_PERIOD_MS
 from protocol.composites import EPOCH_RECORDS_MAX, needs_of, position_of
-from protocol.names import called, is_composite
+from protocol.names import called, is_composite, is_output
 from protocol.values import LANE, Digest, Holding, Place, Record, RecordKey, number_in, text_in
 
 
@@ -81,8 +81,7 @@ def attempt_of(index: Record) -> str:
 def state_of(index: Record) -> str:
     """Return a text that is equal for the snapshots of one period that differ only in logs, output or pages, or ""."""
     stated = dict(index.meta)
-    is_output = stated.keys() >= {"began", "end", "kept"}  # see `protocol.streams.output.Facts`
-    if "change" not in stated and "pages" not in stated and not is_output:
+    if "change" not in stated and "pages" not in stated and not is_output(index.name):
         return ""
     period = stamp_ms(index.hlc) // THINNING_PERIOD_MS
     return f"{epoch_of(index.name)} {period} {stated.get('save')} {stated.get('change')} {stated.get('checkpoint')}"

@@ -7,14 +7,14 @@ segment of text, and needs the session's earlier segments as its parts.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from protocol.composites import Meta, position_of
 from protocol.events import Declare
 from protocol.fleet import WATCH_KIND
-from protocol.names import called
+from protocol.names import OUTPUT_PREFIX, OUTPUT_STREAM
+from protocol.names import is_output as is_output  # noqa: PLC0414 - a part of this module's interface
 from protocol.streams import pruning
 from protocol.streams.view import StreamView
 from protocol.values import Record, number_in, text_in
@@ -24,22 +24,15 @@ STREAM_BYTES_MAX = 16 << 20  # all sessions of a host, which is far less than a 
 SESSIONS_MAX = 20  # each has a few records on every node
 FAN_IN = 8  # segments merged at once; a byte is then sent at most six times
 FINAL_BYTES = 512 << 10  # a larger segment is never merged
-_PREFIX = "spore-output-"
-_STREAM = re.compile(rf"{WATCH_KIND}/[^/]+/{_PREFIX}([0-9]{{1,6}})")
 
 
 def output_stream(run: str, host: int) -> str:
-    return f"{WATCH_KIND}/{run}/{_PREFIX}{host}"
-
-
-def is_output(name: str) -> bool:
-    """Whether a name is that of an output stream, or of one of its parts or indexes."""
-    return _PREFIX in name and _STREAM.fullmatch(called(name)) is not None
+    return f"{WATCH_KIND}/{run}/{OUTPUT_PREFIX}{host}"
 
 
 def hosts_of(view: StreamView, run: str) -> list[int]:
     """Return the hosts of a run that have output."""
-    matches = [_STREAM.fullmatch(name) for name in view.names(f"{WATCH_KIND}/{run}", shared=False)]
+    matches = [OUTPUT_STREAM.fullmatch(name) for name in view.names(f"{WATCH_KIND}/{run}", shared=False)]
     return sorted(int(match[1]) for match in matches if match)
 
 

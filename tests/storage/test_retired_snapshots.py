@@ -15,7 +15,7 @@ from protocol.collector.admission import dropped_numbers
 from protocol.collector.entries import MS_NS
 from protocol.collector.margins import HOUR_MS, KEPT_MS
 from protocol.composites import Numbers, Position, index_name, part_name, position_of
-from protocol.streams.output import Facts
+from protocol.streams.output import Facts, output_stream
 from protocol.values import LANE, Batch, Place, Record, Rows
 from simulations.engine.manifest import MemoryCatalog
 from storage.blobstore.blobs import whole
@@ -200,6 +200,7 @@ def test_logs_and_pages_are_thinned_to_the_first_whole_snapshot_and_the_last(hol
 
 
 def test_merged_output_does_not_fill_the_trash(holder: Holder) -> None:
+    holder.stream = output_stream("run", 0)
     meta: dict[str, Any] = dict(Facts("session", "attempt", 1, 1, 1, "0").meta())
     segments = [holder.snapshot(**meta) for _ in range(20)]
     for segment in segments:
