@@ -52,9 +52,6 @@ class FileLayer:
     def close(self, fd: int) -> None:
         os.close(fd)
 
-    def read(self, fd: int, size_bytes: int) -> bytes:
-        return os.read(fd, size_bytes)
-
     def pread(self, fd: int, size_bytes: int, offset: int) -> bytes:
         """Read at an offset. A short result means EOF."""
         return os.pread(fd, size_bytes, offset)
@@ -184,9 +181,6 @@ class FileLayer:
     def mkdir(self, path: Path, mode: int = 0o700) -> None:
         """Create one directory. Durable after `fsync_dir` of its parent."""
         _create_exclusively(lambda: os.mkdir(path, mode))
-
-    def rmdir(self, path: Path) -> None:
-        os.rmdir(path)
 
     def stat(self, path: Path) -> os.stat_result:
         return os.stat(path)

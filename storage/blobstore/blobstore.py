@@ -467,7 +467,7 @@ class BlobStore:
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
         """Ingest bytes from the CLI: inline up to 64 KiB, else as a private copy."""
-        return self._remember_leaves(self._spool.accept_bytes(content, mode))
+        return self.accept_stream([content], mode)
 
     def accept_as_file(self, content: bytes, mode: int) -> Accepted:
         """Ingest bytes as a private copy, however few they are."""

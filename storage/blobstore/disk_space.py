@@ -295,10 +295,6 @@ class DiskSpace:
         with self._counts_lock:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
 
-    def is_reserved(self, digest: Digest) -> bool:
-        with self._lock:
-            return digest in self._reservations
-
     def require_local(self, size_bytes: int) -> None:
         """Raise NoSpaceError if this many local bytes would violate `min_free_bytes`."""
         with self._lock:

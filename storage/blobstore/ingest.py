@@ -126,9 +126,6 @@ class Spool:
             if (is_held(held.path) or is_rescued(held.path)) and held.inode == now.inode:
                 self._withdraw(held, f"{relpath} was written to")
 
-    def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
-        return self.accept_stream([content], mode)
-
     def accept_stream(
         self, stream: Stream, mode: int = 0o644, mtime_ns: int | None = None, inline_bytes_max: int = INLINE_BYTES_MAX
     ) -> Accepted:

@@ -58,28 +58,23 @@ class OutsideSpool:
             if file.volume.run_tag:
                 for parent in (*file.volume.parents, *file.volume.last_parents):
                     self.private.volume_links.release_predecessors(parent, file.volume.run_tag, file.stamp.mtime_ns)
-            accepted = (
-                self._copy_to_root(file, file.copy_max_bytes)
-                or self._link_to_root(file)
-                or self._hold_on_volume(file, file.volume.parents)
-                or self._copy_to_root(file, file.stamp.size)
-                or self._hold_on_volume(file, file.volume.last_parents)
-                or self._point_to(file.path, self._hash(file), file.stamp)
-            )
+            accepted = self._copy_to_root(file, file.copy_max_bytes) or self._link_or_fall_back(file)
         return replace(accepted, place=None)
 
     def hold(self, file: OutsideFile) -> Accepted:
         """Like `accept`, for a file of which the root should keep no copy once it is durable."""
         with storage_errors(f"accept {file.path}"):
-            accepted = (
-                self._hold_if_overwritten(file)
-                or self._link_to_root(file)
-                or self._hold_on_volume(file, file.volume.parents)
-                or self._copy_to_root(file, file.stamp.size)
-                or self._hold_on_volume(file, file.volume.last_parents)
-                or self._point_to(file.path, self._hash(file), file.stamp)
-            )
+            accepted = self._hold_if_overwritten(file) or self._link_or_fall_back(file)
         return replace(accepted, place=None)
+
+    def _link_or_fall_back(self, file: OutsideFile) -> Accepted:
+        return (
+            self._link_to_root(file)
+            or self._hold_on_volume(file, file.volume.parents)
+            or self._copy_to_root(file, file.stamp.size)
+            or self._hold_on_volume(file, file.volume.last_parents)
+            or self._point_to(file.path, self._hash(file), file.stamp)
+        )
 
     def _hold_if_overwritten(self, file: OutsideFile) -> Accepted | None:
         """Copy a file that a hard link would not protect, to its own volume or the root. Without room, link it."""

@@ -150,9 +150,6 @@ class Manifest(ManifestReader):
         """
         return await self._writer.take(pages, more)
 
-    async def save_waiting_leaves(self) -> None:
-        await self._writer.apply(())
-
     async def forget_withdrawn(self, before: Hlc) -> bool:
         """Delete a batch of "no longer held" rows older than `before`. Return whether more may remain.
 
@@ -183,10 +180,6 @@ class Manifest(ManifestReader):
         await self._writer.set_fact(key, value)
 
     # Chunk lists and locations, for worker threads
-
-    def save_leaves(self, digest: Digest, leaves: Sequence[Digest]) -> None:
-        """Queue a digest's chunk hashes for the next commit. Thread-safe."""
-        self.thread_catalog.save_leaves(digest, leaves)
 
     def load_leaves(self, digest: Digest) -> Sequence[Digest] | None:
         """Return a digest's chunk hashes, committed or queued; None if there are none. Thread-safe."""
@@ -237,11 +230,6 @@ class Manifest(ManifestReader):
         while rows := await self._all(_RECORD_PAGE, (*after, page_rows)):
             after = rows[-1][:3]
             yield Rows(records=tuple(map(record_of, rows)))
-
-    async def quarantined(self) -> tuple[tuple[str, str], ...]:
-        """Return (row as text, reason) for each quarantined row, oldest first."""
-        rows = await self._all("SELECT row, reason FROM quarantine ORDER BY id")
-        return tuple((str(row), str(reason)) for row, reason in rows)
 
     async def _all(self, statement: str, parameters: Sequence[object] = ()) -> list[Row]:
         try:

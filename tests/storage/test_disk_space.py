@@ -295,7 +295,7 @@ def test_a_non_blocking_release_fails_only_while_the_disk_is_measured() -> None:
 
     space = DiskSpace(DiskLimits(min_free_bytes=0), usage)
     assert space.reserve(1, A, K) == ""
-    space.state()
-    assert (meanwhile, space.is_reserved(A)) == ([False, False], True)
+    assert space.state().reserved_bytes
+    assert meanwhile == [False, False]
     assert space.release_at_once(1)
-    assert not space.is_reserved(A)
+    assert not space.state().reserved_bytes

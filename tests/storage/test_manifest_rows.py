@@ -1,6 +1,8 @@
 """The manifest's handling of bad rows and full disks, its chunk lists, and the CLI's queries."""
 
 import asyncio
+from contextlib import closing
+from storage.manifest.lookups import connect_reader
 import contextlib
 import resource
 import sqlite3
@@ -41,6 +43,11 @@ POISON = {
 
 
 @pytest.mark.parametrize("poison", POISON.values(), ids=POISON.keys())
+def quarantined(manifest: Manifest) -> list[tuple[str, str]]:
+    with closing(connect_reader(manifest.path)) as reader:
+        return reader.execute("SELECT row, reason FROM quarantine ORDER BY id").fetchall()
+
+
 def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path: Path, poison: Record) -> None:
     async def body(manifest: Manifest) -> None:
         good, beside, after = record("model/1"), record("model/2"), record("model/3", digest=D3)
@@ -56,7 +63,7 @@ def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path:
         assert manifest.sketch().fold()[0] == 4
         assert (await manifest.queries.totals()).artifacts == 3
         await manifest.apply([of(poison)])
-        assert len(await manifest.quarantined()) == 1
+        assert len(quarantined(manifest)) == 1
 
     with_manifest(tmp_path, body)
 
@@ -75,7 +82,7 @@ def test_the_quarantine_is_bounded_and_keeps_the_newest(tmp_path: Path, monkeypa
     async def body(manifest: Manifest) -> None:
         bad = tuple(record(f"model/{number}", digest=b"") for number in range(1010))
         assert len((await manifest.apply([of(*bad)])).refused) == 1010
-        kept = await manifest.quarantined()
+        kept = quarantined(manifest)
         assert len(kept) == 1000
         assert "model/1009" in kept[-1][0]
 
@@ -99,7 +106,7 @@ def test_a_full_disk_fails_the_whole_group_and_the_next_one_succeeds(tmp_path: P
         await manifest.apply([of(record())])
         before = manifest.sketch().fold()
         many = of(*(record(f"model/{number}", digest=bytes([number % 256]) * 32) for number in range(20_000)))
-        manifest.save_leaves(D1, [D2])
+        manifest.thread_catalog.save_leaves(D1, [D2])
         with files_no_larger_than(1 << 20), pytest.raises(ManifestFailedError, match=r"the manifest .* cannot"):
             await manifest.apply([of(record("model/first")), many])
         assert manifest.sketch().fold() == before
@@ -150,33 +157,32 @@ def test_many_tasks_apply_at_once_without_mixing_their_transactions(tmp_path: Pa
 def test_a_chunk_list_is_found_at_once_and_committed_with_the_next_group(tmp_path: Path) -> None:
     async def body() -> None:
         async with opened(tmp_path) as manifest:
-            manifest.save_leaves(D1, [D2, D3])
+            manifest.thread_catalog.save_leaves(D1, [D2, D3])
             assert manifest.load_leaves(D1) == (D2, D3)
             assert manifest.thread_catalog.stored_leaves(D1) is None
             await manifest.apply([of(record())])
             assert manifest.thread_catalog.stored_leaves(D1) == D2 + D3
-            manifest.save_leaves(D2, [D3])
+            manifest.thread_catalog.save_leaves(D2, [D3])
         async with opened(tmp_path) as manifest:
             assert (manifest.load_leaves(D1), manifest.load_leaves(D2)) == ((D2, D3), (D3,))
             assert manifest.load_leaves(D3) is None
             with pytest.raises(ValueError, match="32 bytes"):
-                manifest.save_leaves(D1, [b"short"])
+                manifest.thread_catalog.save_leaves(D1, [b"short"])
             with pytest.raises(ValueError, match="32 bytes"):
-                manifest.save_leaves(b"short", [D1])
-            await manifest.save_waiting_leaves()
+                manifest.thread_catalog.save_leaves(b"short", [D1])
 
     asyncio.run(body())
 
 
 def test_a_chunk_list_is_deleted_when_no_record_or_location_needs_it(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
-        manifest.save_leaves(D1, [D2])
+        manifest.thread_catalog.save_leaves(D1, [D2])
         await manifest.apply([of(record()), Batch(places=(place("a"),))])
         await manifest.apply([Batch(forget_records=(record().key,))])
         assert manifest.load_leaves(D1) == (D2,)
         await manifest.apply([Batch(places=(place("a", D3),))])
         assert manifest.load_leaves(D1) is None
-        manifest.save_leaves(D3, [D2])
+        manifest.thread_catalog.save_leaves(D3, [D2])
         await manifest.apply([of(record(digest=D3))])
         await manifest.apply([Batch(forget_places=("a",))])
         assert manifest.load_leaves(D3) == (D2,)
@@ -193,7 +199,7 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
         digest = bytes([number]) * 32
         try:
             while not stop.is_set():
-                manifest.save_leaves(digest, [digest])
+                manifest.thread_catalog.save_leaves(digest, [digest])
                 assert manifest.load_leaves(digest) == (digest,)
                 assert all(found.digest == digest for found in manifest.places_of(digest))
                 found = manifest.thread_catalog.place(f"{number}")

@@ -66,7 +66,7 @@ def test_chunk_lists_are_read_one_at_a_time_and_stay_packed(tmp_path: Path) -> N
             leaves = split_leaves(some_bytes(LIST_BYTES, number))
             digest = root_digest(CHUNKS * CHUNK_BYTES, leaves)
             lists[digest] = leaves
-            manifest.save_leaves(digest, leaves)
+            manifest.thread_catalog.save_leaves(digest, leaves)
             await manifest.apply([of(record(f"model/{number}", digest=digest))])
         with memory_below(3 * LIST_BYTES):
             stored = manifest.thread_catalog.chunk_lists()
