@@ -175,7 +175,7 @@ class Comparison:
         logs_ns = [log.st_mtime_ns for suffix, log in statuses.items() if suffix and log.st_size]
         written = Written(clamp_time_ns(max([status.st_mtime_ns, *logs_ns])), status.st_size)
         for entry in filter(None, map(self.listing.get, (path, path + UNFINISHED))):
-            if _was_read_again(entry, earlier) and (is_database or written != earlier):
+            if entry.type == "f" and _was_read_again(entry, earlier) and (is_database or written != earlier):
                 return written, True
             if not logs_ns and self._has_content(path, entry):
                 return written, True

@@ -1,13 +1,17 @@
-"""The verifier reads a file again exactly if its stat proves nothing. Each listing here has the wrong hash."""
+"""The verifier reads a file again exactly if its stat proves nothing. The listing has a wrong hash for `save`."""
 
 import math
 import os
 from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from node.agent.verifier import directory
 from storage.blobstore.own_links import removing_link
+from storage.portable.sqlite_files import SQLITE_MAGIC
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing
 from storage.snapshots.stamps import stamp_of
@@ -75,3 +79,17 @@ def test_a_symlink_may_change_again_once_the_watch_has_read_it(check, tmp_path, 
     (tmp_path / "latest").symlink_to("step-3")
     check.listing.put(Entry("latest", 1, "l", 0o777, 2 if was_read_again else 1, "step-2"))
     assert bool(check.unrepaired({"latest": directory.Written(2, 6)})) != was_read_again
+
+
+def test_a_directory_that_cannot_be_listed_differs_also_after_a_repair(check, tmp_path, monkeypatch):
+    def fail_below_top(top, folder, *others):
+        if folder:
+            raise PermissionError
+        return included_entries(top, folder, *others)
+
+    included_entries = directory.included_entries
+    monkeypatch.setattr(directory, "included_entries", fail_below_top)
+    (tmp_path / "closed").mkdir()
+    check.listing.put(Entry("closed", 0, "d", 0o755, 1))
+    earlier = replace(check, _differing={}).differences()
+    assert list(check.unrepaired(earlier)) == ["closed"]
