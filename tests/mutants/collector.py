@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from mutant import Mutant
+from mutant import Mutant, caught_by
+
+HEADING = "The collector"
 
 
 def _mutant(what: str, module: str, right: str, wrong: str, test: str) -> Mutant:
     tests = f"-x tests/storage/test_retired_snapshots.py -k {test}"
-    return Mutant("The collector", what, f"protocol/collector/{module}.py", right, wrong, tests)
+    return Mutant(HEADING, what, f"protocol/collector/{module}.py", right, wrong, tests)
 
 
 COLLECTOR_MUTANTS: tuple[Mutant, ...] = (
@@ -44,11 +46,47 @@ COLLECTOR_MUTANTS: tuple[Mutant, ...] = (
     _mutant("thins the last snapshot", "admission", " and number < last", "", "thinned"),
     _mutant("removes a part whose index is elsewhere", "admission", "not (is_thinned or", "not (True or", "spread"),
     Mutant(
-        "The collector",
+        HEADING,
         "keeps no part of a retired snapshot",
         "protocol/collector/admission.py",
         "found.append(retired)",
         "pass",
         "-x tests/simulations/test_simulator_wrong_rules.py",
     ),
+)
+
+SCOPE_MUTANTS = caught_by(
+    HEADING,
+    'tests/storage/test_retired_snapshots.py -k "not 1000"',
+    "protocol/collector",
+    ("expires a snapshot after a day", "collector", "age_ms >= kept_ms(reason)", "age_ms >= margins.DELETED_KEPT_MS"),
+    ("trusts the clock at a start", "collector", "jump_ms = margins.START_PAUSE_MS if", "jump_ms = 0 if"),
+    ("empties the watches below a run", "collector", " if not entry.group.startswith(others)", ""),
+    (
+        "erases the parts of other names",
+        "collector",
+        "[TrashReason.PART] if entry.group.startswith(prefix)",
+        "[TrashReason.PART]",
+    ),
+    ("erases later saves", "admission", "return record.hlc <= max(", "return 0 <= max("),
+    ("drops other nodes' saves of a local run", "admission", "record.origin == self._node and ", ""),
+    ("drops a named part for lack of room", "admission", "if record.digest in self._contents.named:", "if False:"),
+    ("thins different saves", "snapshots", " {stated.get('save')} {stated.get('change')}", ""),
+)
+
+VERSION_MUTANTS = caught_by(
+    HEADING,
+    'tests/storage/test_trash.py -k "restored or shrank or as_needed"',
+    "protocol/collector",
+    ("removes a version during a restore", "collector", " and entry.digest not in self.readers", ""),
+    ("thins a database that has shrunk", "collector", " and earlier.disk_bytes <= later.disk_bytes", ""),
+    ("evicts more than was asked", "collector", "self.contents.total_bytes() - size_bytes", "0"),
+)
+
+BUCKET_MUTANTS = caught_by(
+    HEADING,
+    "tests/protocol/test_bucket_grace.py",
+    "protocol/collector",
+    ("gives a backup's retired saves no grace", "buckets", "now_ms - retired_ms < KEPT_MS", "False"),
+    ("lets a crash loop displace a backup's good save", "buckets", "[*longest, *furthest, *newest]", "newest"),
 )

@@ -27,3 +27,10 @@ class Mutant:
 
 LOSING = "Losing data"
 CORRUPTING = "Corrupting data"
+
+
+def caught_by(heading: str, tests: str, package: str, *bugs: tuple[str, str, str, str]) -> tuple[Mutant, ...]:
+    """Return mutants that share their tests. Each bug has a name, a module of the package, and the old and new text."""
+    return tuple(
+        Mutant(heading, name, f"{package}/{module}.py", old, new, f"-x {tests}") for name, module, old, new in bugs
+    )

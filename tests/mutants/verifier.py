@@ -1,42 +1,44 @@
 """Mutants of the verifier, and of the code that calls it."""
 
-from mutant import LOSING, Mutant
+from mutant import Mutant, caught_by
+
+HEADING = "The verifier"
 
 VERIFIER_MUTANTS = (
     Mutant(
-        LOSING,
+        HEADING,
         "trusts the stat of a racily clean file",
         "node/agent/verifier/directory.py",
         "if _is_racy(status, self.taken_ns):",
         "if False:",
-        "tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/test_verifier_directory.py",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "trusts the stat of a file that was open",
         "node/agent/verifier/directory.py",
         " or path in self.listing.index.open_files:",
         ":",
-        "tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/test_verifier_directory.py",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "trusts the stat of a file in memory",
         "node/agent/verifier/directory.py",
         "if hiding[status.st_dev]:",
         "if False:",
-        "tests/node/agent/test_verifier_directory.py",
+        "-x tests/node/agent/test_verifier_directory.py",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "overlooks the commits in a database's WAL",
         "node/agent/verifier/directory.py",
         "if not logs_ns and self._has",
         "if self._has",
-        "tests/e2e/test_verifier.py -k last_report",
+        "-x tests/node/agent/test_verifier_directory.py",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "assumes that a repair has worked",
         "node/agent/safety/repair.py",
         "lacking | dict.fromkeys(differing, DIFFERS)",
@@ -44,7 +46,7 @@ VERIFIER_MUTANTS = (
         "tests/e2e/test_verifier.py -k last_report",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "calls a run safe without comparing its directory",
         "node/api/handlers/watch.py",
         "if ended and not why:",
@@ -52,7 +54,7 @@ VERIFIER_MUTANTS = (
         "tests/e2e/test_verifier.py -k a_run_repairs",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "overlooks content that the manifest does not know",
         "node/agent/safety/files.py",
         "await self._find_unknown_content()",
@@ -60,7 +62,7 @@ VERIFIER_MUTANTS = (
         "tests/e2e/test_verifier.py -k does_not_know",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "says yes although the verifier has not finished",
         "protocol/verdict.py",
         "files.awaits_verifier and not obstacles",
@@ -68,7 +70,7 @@ VERIFIER_MUTANTS = (
         "tests/protocol/test_verdict.py",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "calls a job safe without asking for its shares",
         "node/agent/safety/repair.py",
         "[*of_shares, *records]",
@@ -76,11 +78,63 @@ VERIFIER_MUTANTS = (
         "tests/e2e/test_run_lost_copies.py -k lost_share",
     ),
     Mutant(
-        LOSING,
+        HEADING,
         "forgets the directories of ended runs",
         "node/agent/safety/inspection.py",
         "with_ended_runs=not drain",
         "with_ended_runs=False",
         "tests/e2e/test_run_lost_copies.py -k last_copy",
     ),
+)
+
+DIRECTORY_MUTANTS = caught_by(
+    HEADING,
+    "tests/node/agent/test_verifier_directory.py",
+    "node/agent/verifier",
+    ("compares no subdirectory", "directory", "folders.append((path, scope))", "pass"),
+    ("overlooks a directory that it cannot list", "directory", "self._differing[folder] = Written()", "pass"),
+    ("takes an unreadable file for stored", "directory", "is_stored = False", "is_stored = True"),
+    ("trusts size and mtime without the stamp", "directory", "entry.stamp in stamps or", "True or"),
+    (
+        "trusts a restored file of any size",
+        "directory",
+        "(entry.size, entry.mtime_ns) != (status.st_size, status.st_mtime_ns)",
+        "False",
+    ),
+    (
+        "trusts its read of an earlier state",
+        "directory",
+        "self.hashed.get(path) == (stamp_of(status), entry.text)",
+        "path in self.hashed",
+    ),
+    ("does not read the newest files", "directory", "size <= bytes_left", "False"),
+    ("compares no hash", "directory", "not has_content(fd, entry)", "False"),
+    ("overlooks the new end of a closed file", "directory", "0 <= extra_bytes <= extra_bytes_max", "0 <= extra_bytes"),
+    ("overlooks a new line of an open file", "directory", ' or b"\\n" in os.pread(fd, extra_bytes, entry.size)', ""),
+    ("does not follow a WAL to its database", "directory", "self._compare(database)", "pass"),
+    ("accepts any content after a repair", "directory", " and (is_database or written != earlier)", ""),
+    ("accepts an entry from before the repair", "directory", " and entry.mtime_ns >= earlier.mtime_ns", ""),
+)
+
+COPY_MUTANTS = caught_by(
+    HEADING,
+    "tests/node/agent/test_verifier_copies.py",
+    "node/agent/verifier",
+    ("confirms a changed replica", "holding", "same_file(recorded, signature_of(status)) and ", ""),
+    ("confirms a missing replica", "holding", "context.blobstore.held_among(others)", "others"),
+    ("confirms although the probe of the store failed", "holding", "if not trouble:", "if True:"),
+    ("confirms although the store failed meanwhile", "holding", "if context.store_trouble():", "if False:"),
+    ("overlooks an unknown private copy", "root", "if is_ours and ", "if False and "),
+    ("overlooks an unknown replica", "root", "unknown.add(path)", "pass"),
+    ("remembers a read from within the file's tick", "root", "elif has_tick_ended and ", "elif "),
+    ("asks a bucket for only some parts", "backups", "[*current, *parts]", "current"),
+    ("counts a bucket that does not answer", "backups", "why_unanswered.get(url)", "None"),
+    ("counts a bucket that refuses access", "backups", "missing.append(result)", "pass"),
+    (
+        "counts a version that the bucket lacks",
+        "backups",
+        "why is None and url in buckets.having(record)",
+        "why is None",
+    ),
+    ("takes no report for a complete one", "copies", "or CopyReport()", "or CopyReport(True)"),
 )

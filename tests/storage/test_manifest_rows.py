@@ -1,8 +1,6 @@
 """The manifest's handling of bad rows and full disks, its chunk lists, and the CLI's queries."""
 
 import asyncio
-from contextlib import closing
-from storage.manifest.lookups import connect_reader
 import contextlib
 import resource
 import sqlite3
@@ -18,6 +16,7 @@ import pytest
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Holding, Record, Rows, State
+from storage.manifest.lookups import connect_reader
 from storage.manifest.manifest import START, Manifest, ManifestFailedError
 from storage.manifest.queries import (
     DIGESTS_AT_ONCE,

@@ -336,3 +336,18 @@ def test_the_event_loop_does_not_wait_for_a_slow_removal(holder: Holder, monkeyp
     monkeypatch.setattr(Unsynced, "unlink", unlink)
     with ThreadPoolExecutor(1) as loop:
         assert holder.trash.evict(DISK)
+
+
+def test_emptying_a_run_spares_other_runs_and_the_watches_below_it(holder: Holder) -> None:
+    saves = []
+    for stream in ("watch/run", "watch/run/data", "watch/other"):
+        holder.stream = stream
+        saves.append(holder.drop(holder.save()))
+    holder.trash.empty("watch/run", ["watch/run/data"])
+    assert holder.restorable() == saves[1:]
+
+
+def test_saves_that_are_retired_together_are_all_kept(holder: Holder) -> None:
+    saves = [holder.save() for _ in range(3)]
+    holder.drop([record for save in saves for record in save])
+    assert holder.restorable() == saves

@@ -93,3 +93,58 @@ def test_a_directory_that_cannot_be_listed_differs_also_after_a_repair(check, tm
     check.listing.put(Entry("closed", 0, "d", 0o755, 1))
     earlier = replace(check, _differing={}).differences()
     assert list(check.unrepaired(earlier)) == ["closed"]
+
+
+def listed(check, name, content):
+    """Write a file, and list its true hash with a stamp that proves nothing."""
+    path = Path(check.top, name)
+    path.write_bytes(content)
+    extents = ((1, 0, len(content)),)
+    check.listing.put(Entry(name, 0, "f", 0o644, path.stat().st_mtime_ns, blake3(content).hexdigest(), extents))
+    assert not check.differences()
+    return path
+
+
+def test_a_new_file_in_a_new_directory_differs(check, tmp_path):
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new/file").write_text("x")
+    assert list(check.differences()) == ["new/file"]
+
+
+@pytest.mark.parametrize(("is_open", "tail", "differs"), [(0, b"2", True), (1, b"2", False), (1, b"2\n", True)])
+def test_only_the_unfinished_line_of_an_open_file_may_be_missing(check, is_open, tail, differs):
+    listed(check, "log", b"1\n").write_bytes(b"1\n" + tail)
+    check.listing.index.open_files.update(["log"] * is_open)
+    assert bool(check.differences()) == differs
+
+
+def test_a_commit_in_the_wal_of_an_unchanged_database_differs(check, tmp_path):
+    path = listed(check, "db", SQLITE_MAGIC)
+    check.listing.put(check.listing.get("db")._replace(stamp=stamp_of(path.stat())))
+    check.taken_ns = math.inf
+    (tmp_path / "db-wal").write_text("commit")
+    assert list(check.differences()) == ["db"]
+
+
+def test_an_unreadable_file_differs(check):
+    def refuse(path):
+        raise PermissionError
+
+    check.reading = refuse
+    assert list(check.differences()) == ["save"]
+
+
+def test_a_file_at_rest_needs_the_right_content_after_a_repair(check):
+    assert check.unrepaired({"save": directory.Written(check.listing.get("save").mtime_ns, 7)})
+
+
+def test_a_restored_file_with_another_size_is_read(check, tmp_path):
+    check.restored_ns = check.taken_ns = math.inf
+    (tmp_path / "save").write_text("longer weights")
+    assert list(check.differences()) == ["save"]
+
+
+def test_an_earlier_read_proves_nothing_about_a_changed_file(check, tmp_path):
+    check.hashed["save"] = (check.listing.get("save").stamp, "0" * 64)
+    change_only_ctime(tmp_path / "save")
+    assert list(check.differences()) == ["save"]
