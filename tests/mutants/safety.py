@@ -204,7 +204,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         REPLICAS,
         "declares a restored directory lost",
         "storage/blobstore/revalidation.py",
-        "        self.trees.open(place)\n",
+        "        self.trees.open(place, rescan=True)\n",
         "        pass\n",
         "-x tests/storage/test_replica_links.py -k restored",
     ),

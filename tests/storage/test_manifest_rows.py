@@ -41,12 +41,12 @@ POISON = {
 }
 
 
-@pytest.mark.parametrize("poison", POISON.values(), ids=POISON.keys())
 def quarantined(manifest: Manifest) -> list[tuple[str, str]]:
     with closing(connect_reader(manifest.path)) as reader:
         return reader.execute("SELECT row, reason FROM quarantine ORDER BY id").fetchall()
 
 
+@pytest.mark.parametrize("poison", POISON.values(), ids=POISON.keys())
 def test_a_bad_row_is_quarantined_and_the_rest_of_its_group_is_applied(tmp_path: Path, poison: Record) -> None:
     async def body(manifest: Manifest) -> None:
         good, beside, after = record("model/1"), record("model/2"), record("model/3", digest=D3)
