@@ -77,6 +77,11 @@ class DatabaseFiles(NamedTuple):
         return os.open(self.path + suffix, self.flags, dir_fd=self.dir_fd)
 
 
+def database_of(path: str) -> str:
+    """Return the database to which a sidecar file of this name would belong, or ""."""
+    return path.rpartition("-")[0] if path.endswith(SIDECARS) else ""
+
+
 def remove_database(path: str | Path) -> None:
     """Delete a database and its sidecar files, if they exist."""
     for suffix in ("", *SIDECARS):
