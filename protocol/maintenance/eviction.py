@@ -284,11 +284,10 @@ class Eviction:
         spared = asking.spared and not asking.asked and self._is_outgrown(asking.record.digest)
         confirmed = self._still_confirmed(asking)
         for record in self.ctx.catalog.sharers(asking.record.digest):
-            copies, candidates = 1 if spared else self.ctx.min_copies(record), self.backlog.candidates_of(record)
             origin = self.backlog.origin_store(record)
             others = [c for c in confirmed if origin != c.store and c.node != record.origin]
             receipts = {c.store: c for c in others if not self.members.was_audited(c.node)}
-            if not durable(receipts, unranked(candidates, copies), candidates):
+            if not self.backlog.suffice(record, receipts, 1 if spared else 0):
                 return False
             is_own = record.origin == self.ctx.node and (asking.is_own or is_composite(record.name))
             if is_own and not self._outlast_us(receipts.values()):

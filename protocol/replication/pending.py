@@ -513,13 +513,21 @@ class ReplicationBacklog:
         is_spread = len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed)
         if is_spread and not is_shared(record):
             return True
+        return self.suffice(record, receipts, needed, domains)
+
+    def suffice(
+        self, record: Record, receipts: dict[StoreId, PlacementCandidate], copies: int, domains: int = 0
+    ) -> bool:
+        """Whether these receipts count as `copies` copies of a version, or as its usual number if that is 0.
+
+        Ephemeral stores count only if too few persistent ones exist, so a lower number could be harder to reach.
+        Receipts that meet the usual number therefore meet every lower one.
+        """
         candidates = self.candidates_of(record)
-        # Ephemeral stores count only if too few persistent ones exist, so fewer copies can be harder to reach.
         usual = self.ctx.min_copies(record)
-        has_usual_count = needed < usual <= len(receipts)
-        if has_usual_count and durable(receipts, unranked(candidates, usual, domains), candidates, domains):
+        if durable(receipts, unranked(candidates, copies or usual, domains), candidates, domains):
             return True
-        return durable(receipts, unranked(candidates, needed, domains), candidates, domains)
+        return 0 < copies < usual and self.suffice(record, receipts, usual, domains)
 
     def wait(self, wait: Wait) -> None:
         """Answer a request once its artifact has enough remote copies, or with an error at its deadline."""

@@ -204,9 +204,8 @@ class NodeDrain:
         ours = any(holding.store == self.ctx.store for holding in holdings)
         if not (ours or self.ctx.accepted_here(record)):
             return False
-        candidates = self.backlog.candidates_of(record)
-        needed = unranked(candidates, self._copies() or self.ctx.min_copies(record))
-        return not (durable(self.backlog.receipts(record), needed, candidates) or self._only_origin(record, holdings))
+        has_copies = self.backlog.suffice(record, self.backlog.receipts(record), self._copies())
+        return not (has_copies or self._only_origin(record, holdings))
 
     def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
         """Whether a one-copy drain may rely on the origin's own copy: the origin is up and no other node fits."""

@@ -319,8 +319,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "evicts the last copy of an older checkpoint",
         "protocol/maintenance/eviction.py",
-        "            if not durable(receipts, unranked(candidates, copies), candidates):",
-        "            if not spared and not durable(receipts, unranked(candidates, copies), candidates):",
+        "            if not self.backlog.suffice(record, receipts, 1 if spared else 0):",
+        "            if not spared and not self.backlog.suffice(record, receipts, 1 if spared else 0):",
         "tests/protocol/core/test_series.py",
     ),
     Mutant(

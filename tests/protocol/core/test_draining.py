@@ -235,3 +235,15 @@ def test_one_page_is_enqueued_at_a_time_and_the_last_pass_finds_nothing() -> Non
         alpha.told("delta", *(holding("delta", n) for n in range(first, min(first + 500, 1_203))))
         out = tick(alpha)
     assert answers(out) == [(9, "", True)]
+
+
+def test_a_drain_for_one_copy_accepts_the_usual_copies_on_ephemeral_nodes() -> None:
+    """The backlog sends no further copy of such a version, so the drain would wait until its deadline."""
+    names = ("alpha", "beta", "gamma", "delta")
+    hosts = {name: Host(name, address=f"{name}:7946", ephemeral=name in names[2:]) for name in names}
+    alpha = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta").connect("gamma", "delta", ephemeral=True)
+    holdings = [holding(node, 5) for node in ("alpha", "gamma", "delta")]
+    alpha.has(record(NAME, 5, "alpha"), *holdings, places=[place("checkpoints/a", 5)])
+    out = drain(alpha, copies=1) + tick(alpha)
+    assert not offered(out)
+    assert answers(out) == [(9, "", True)]
