@@ -56,10 +56,12 @@ class ResetDetector:
         """
         live = [version for version in versions if version.state is State.LIVE]
         discontinued = self._discontinued(copy, live, stop)
-        note = _note_for(_try_sample(copy, stop), live)
+        rows = _try_sample(copy, stop)
         if live and not discontinued:
+            rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
             self._reset_times = []
             self._rewrites_rows = False
+        note = _note_for(rows, live)
         if self._rewrites_rows or not discontinued:
             return ResetCheck(note)
         self._count_reset()

@@ -7,6 +7,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -372,3 +373,12 @@ def integers(path: Path, values) -> Path:
 )
 def test_a_shorter_table_continues_only_with_enough_rows(tmp_path: Path, old, new, is_continued: bool) -> None:
     assert continues(integers(tmp_path / "new.db", new), sample(integers(tmp_path / "old.db", old))) is is_continued
+
+
+def test_a_failed_sample_does_not_hide_the_next_reset(story: Story, tmp_path: Path) -> None:
+    old = made(tmp_path / "old", rows=50)
+    story.snapshot(old, kept_here=False)
+    with patch("node.ingest.sqlite.reset_detection.sample", side_effect=sqlite3.OperationalError):
+        story.snapshot(old, kept_here=False)
+    story.snapshot(made(tmp_path / "new", rows=5, seed=2))
+    assert list(story.kept.values()) == ["2"]
