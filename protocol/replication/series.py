@@ -99,7 +99,11 @@ def series_of(name: str, rotated: bool = False) -> tuple[str, int] | None:
 
 def series_in(record: Record) -> tuple[str, int] | None:
     """Return the series and step number of a version, taking its writer's statement into account."""
-    return series_of(record.name, ROTATED_MARK in record.meta and LINK_MARK not in record.meta)
+    return series_of(record.name, _is_rotated(record))
+
+
+def _is_rotated(record: Record) -> bool:
+    return ROTATED_MARK in record.meta and LINK_MARK not in record.meta
 
 
 def _split_at_step(last: str) -> tuple[str, str, str] | None:
@@ -247,8 +251,9 @@ class Series:
         The answer comes from the manifest, not from the last sweep. It may be `LISTING_MS` old, and it is incomplete in
         a directory of more than `LISTING_MAX` records.
         """
-        name = _masked(self._saved_as(record))
-        found, folder = series_in(replace(record, name=name)), name.rpartition("/")[0]
+        name = self._saved_as(record)
+        found = _series_as_saved(name, _is_rotated(record))
+        folder = name.rpartition("/")[0]
         if found is None:
             return []
         if self._listed_at != (folder, self.ctx.now_ms // LISTING_MS):
@@ -260,8 +265,7 @@ class Series:
         for record in self.ctx.catalog.below(folder, LISTING_MAX):
             if record.state is not State.LIVE or record.conflict_of:
                 continue
-            named = replace(record, name=_masked(record.name)) if "~" in record.name else record
-            if member := series_in(named):
+            if member := _series_as_saved(record.name, _is_rotated(record)):
                 found.setdefault(member[0], []).append((_order(record, member[1]), record))
         ranked = {series: sorted(members, key=lambda each: each[0], reverse=True) for series, members in found.items()}
         return {series: [record for _, record in members] for series, members in ranked.items()}
@@ -270,7 +274,7 @@ class Series:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
         name, kind = self._saved_as(record), self.ctx.kind(record.name)
         order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
-        for member in self.members(record) if series_of(_masked(name)) else self.ctx.catalog.versions(name):
+        for member in self.members(record) if _series_as_saved(name) else self.ctx.catalog.versions(name):
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
             if entry.order <= order:
                 return
@@ -325,6 +329,11 @@ def _order(record: Record, number: int) -> Order:
     return (*times, number, record.hlc)
 
 
+def _series_as_saved(name: str, rotated: bool = False) -> tuple[str, int] | None:
+    """Like `series_of`, for a name that a user chose. The rules about the last copy use this."""
+    return series_of(_masked(name), rotated)
+
+
 def _masked(name: str) -> str:
     """Hide each `~` in the file name of a user's save from `series_of`, which takes it for a conflict copy's label.
 
@@ -337,7 +346,7 @@ def _masked(name: str) -> str:
 
 
 def _number(name: str) -> int:
-    found = series_of(_masked(name))
+    found = _series_as_saved(name)
     return found[1] if found else 0
 
 
@@ -348,8 +357,7 @@ def _supersedes(member: SeriesEntry, record: Record, order: Order) -> bool:
 
 def _is_checkpoint(kind: Kind, name: str) -> bool:
     """Whether a run could resume from this name. Numbered games, logs and data files are not checkpoints."""
-    masked = _masked(name)
-    last = masked.rpartition("/")[2]
-    if not (series_of(masked) or _OVERWRITTEN.fullmatch(last)):
+    last = _masked(name).rpartition("/")[2]
+    if not (_series_as_saved(name) or _OVERWRITTEN.fullmatch(last)):
         return False
     return bool(kind.newest_kept) or is_folder(name) or bool(_CHECKPOINT.search(f"{kind.name} {last}"))

@@ -179,7 +179,7 @@ class Inbound:
         return verdicts
 
     def _verdict(self, record: Record, unproven: bool) -> str:
-        """Return why an offered artifact is refused, or "" to accept it."""
+        """Return why an offered artifact is refused, or "" to accept it. A borrowed part is copied instead."""
         if self.stopping:
             return m.LEAVING
         if refusal := "" if record.digest in self.requested_uploads.open else self.policy.refusal(record):
@@ -193,9 +193,9 @@ class Inbound:
             return m.HAVE if known else "its record could not be written"
         if record.digest in self.arriving:
             return m.BUSY
-        if self.recording and self.publications.can_copy_borrowed(record):
-            self.publications.copy_if_borrowed(record)  # the sender offers it again, and then gets HAVE
-            return m.BUSY
+        is_copying = self.recording and self.publications.copy_if_borrowed(record)
+        if is_copying:
+            return m.BUSY  # the sender offers it again, and then gets HAVE
         if not self.members.own.accepting and record.digest not in self.requested_uploads.open:
             return f"the disk of {self.ctx.node} is at its cap"
         if not self.recording:

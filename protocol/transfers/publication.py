@@ -117,19 +117,19 @@ class Publications:
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
 
-    def can_copy_borrowed(self, record: Record) -> bool:
-        """Whether this is a part that we have taken over, we have space, and no copy of it has just failed."""
-        if not (self.policy.is_borrowed_part(record) and self.policy.members.own.accepting):
-            return False
-        return self.ctx.now_ms >= self._copy_again_ms.get(record.digest, 0)
-
-    def copy_if_borrowed(self, record: Record) -> None:
+    def copy_if_borrowed(self, record: Record) -> bool:
         """Copy a part that we have taken over to a file of our own, so that we can acknowledge it afterwards.
 
-        An upload cannot replace this, because the sender of an inherited part may not have its content.
+        An upload cannot replace this, because the sender of an inherited part may not have its content. Returns whether
+        a copy is under way, which needs space and no recent failure.
         """
-        if self.can_copy_borrowed(record) and not self.is_due(record):
+        if not (self.policy.is_borrowed_part(record) and self.policy.members.own.accepting):
+            return False
+        if self.ctx.now_ms < self._copy_again_ms.get(record.digest, 0):
+            return False
+        if not self.is_due(record):
             self.publish_later(record)
+        return True
 
     def _has_outdated_path(self, own: Record) -> bool:
         """Whether the path of our own version has a removed version, or still an older replica after a failed write."""
