@@ -9,6 +9,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from node.agent.admission_status import rejection_reason
+from node.ipc.address import default_folder
 from node.render.text import in_bytes, in_time
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import BANDWIDTH_VARIABLE
@@ -111,5 +112,5 @@ class Obstacles:
     def _lifting(self) -> str:
         """Return the command that lifts this node's limit."""
         directory = self._context.directory.absolute()
-        is_default = str(directory) == os.path.expanduser("~/.spore")
+        is_default = directory == default_folder()
         return "spore limit none" + ("" if is_default else f" --dir {shlex.quote(str(directory))}")

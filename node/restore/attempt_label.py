@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from node.host.process_status import START_TICKS, stat_fields
 from node.restore.labels import read_label, write_label
 from node.watch.attempts import repeating
 from node.watch.private_directory import private_directory
@@ -24,7 +25,6 @@ from protocol.runs.local_files import Attempt, Directory, Lineage
 LABEL = "attempt"
 ALIVE = "alive"  # an attribute would change the ctime of the run's directory, for which `tar` fails
 ALIVE_SECONDS = 0.5  # each time is a request to a file server
-START_FIELD = 19  # `starttime` in proc_pid_stat(5), counted after the program's name
 LAST_WRITE_NS = 10**9  # a killed attempt may have written for this long after its last sign of life
 
 
@@ -71,7 +71,7 @@ class AttemptLabel:
         with suppress(OSError):
             return os.stat(private_directory(folder, data) / ALIVE).st_mtime_ns + LAST_WRITE_NS
         with suppress(OSError):
-            ticks = int(Path("/proc/1/stat").read_bytes().rpartition(b")")[2].split()[START_FIELD])
+            ticks = int(stat_fields(1)[START_TICKS])
             booted_ns = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
             started_ns = booted_ns + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
             if started_ns > self.recorded_ns:

@@ -24,6 +24,7 @@ from node.ingest.sqlite.header import HEADER_BYTES, stated_bytes
 from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
 from node.ingest.sqlite.openers import opened_here
+from node.watch.file_store import SECOND_NS, may_hide_next_write
 from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError
 from node.ingest.stability import is_database
 from node.watch import content, deltas
@@ -44,7 +45,6 @@ from storage.snapshots.stamps import stamp_of
 if TYPE_CHECKING:
     from node.watch.database_copy import DatabaseCopy
 
-SECOND_NS = 10**9
 WHOLE_BYTES_MAX = 128 << 10  # a smaller database is packed whole, which costs less than a part of its own
 RECENT_SECONDS = 60.0  # a closed database that was written this recently is expected to change again
 COPIED_BYTES_MAX = 64 << 20  # a larger one gets no private copy for that expectation alone
@@ -300,8 +300,7 @@ def _wait_until_commits_show(files: DatabaseFiles, last_write_ns: int) -> bool:
     """
     age_ns = time.time_ns() - last_write_ns
     time.sleep(min(TICK_NS, max(0, TICK_NS - age_ns)) / SECOND_NS)
-    tick_ns = tick_of(last_write_ns)
-    if tick_ns > TICK_NS and age_ns < tick_ns:  # the next write may get the same time
+    if may_hide_next_write(last_write_ns, age_ns):
         return False
     with suppress(FileNotFoundError, PermissionError), open(files.open("-shm"), "rb") as index:
         return not locks.is_known_exclusive(index.fileno(), locks.WAL_WRITE)

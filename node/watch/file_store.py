@@ -102,7 +102,7 @@ class FileStore:
         """Store a file as it is, whatever its program writes meanwhile. Only a file at rest gets a stamp."""
         fd, path, status, _ = file
         age_ns = time.time_ns() - status.st_ctime_ns
-        is_at_rest = file.writer is OpenState.NONE and age_ns > TICK_NS and not _may_hide_next_write(status, age_ns)
+        is_at_rest = file.writer is OpenState.NONE and age_ns > TICK_NS and not may_hide_next_write(status.st_ctime_ns, age_ns)
         old = self.reusable_entry(path)
         if status.st_size > WHOLE_BYTES_MAX:
             text, extents = self.pages.store(fd, path, status, old)
@@ -141,7 +141,7 @@ class FileStore:
         was_linked = before.st_size > PACKED_BYTES_MAX and not has_grown and after.st_nlink > before.st_nlink
         if end < before.st_size or may_be_torn:
             stamp = NO_STAMP
-        elif _may_hide_next_write(before, age_ns):
+        elif may_hide_next_write(before.st_ctime_ns, age_ns):
             stamp = NO_STAMP if file.has_writer else OUTDATED
         elif was_linked:  # the agent's own link has changed the ctime
             stamp = stamp_of(after)
@@ -277,9 +277,9 @@ def _make_writes_visible(file: SourceFile, age_ns: int) -> None:
         raise FileChangingError("it was opened again")
 
 
-def _may_hide_next_write(status: os.stat_result, age_ns: int) -> bool:
+def may_hide_next_write(time_ns: int, age_ns: int) -> bool:
     """Whether a file's times are whole seconds and so recent that another write could leave them unchanged."""
-    tick_ns = tick_of(status.st_ctime_ns)
+    tick_ns = tick_of(time_ns)
     return tick_ns > TICK_NS and age_ns < tick_ns
 
 
