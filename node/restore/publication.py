@@ -51,7 +51,12 @@ class Aside:
         """Record the entries of a finished restore, the paths that it wrote, and that of its multi-host save."""
 
     def move_links_to(self, save: str) -> None:
-        """Move away a symlink that would lead a multi-host save out of the destination. A run keeps its symlinks."""
+        """Move away a symlink that would lead a multi-host save out of the destination."""
+        path = ""
+        for name in save.split("/"):
+            if os.path.islink(f"{self._root}/{path}{name}"):
+                self.move([path + name])
+            path += f"{name}/"
 
     def move(self, paths: Iterable[str]) -> None:
         for path in paths:

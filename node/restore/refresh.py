@@ -63,13 +63,6 @@ class Refresh(Aside):
             record.written.clear()
         record.state = wanted
 
-    def move_links_to(self, save: str) -> None:
-        path = ""
-        for name in save.split("/"):
-            if os.path.islink(f"{self._root}/{path}{name}"):
-                self.move([path + name])
-            path += f"{name}/"
-
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)
         state = (entry.text, entry.mtime_ns, stamp_of(status))

@@ -11,6 +11,7 @@ import pytest
 
 from node.ipc.errors import CommandError
 from node.restore import Restored, workflow
+from node.restore.publication import Aside
 from node.restore.refresh import Refresh
 from node.restore.selection import Selection
 from node.run.hosts.save_download import compare_with_save
@@ -135,15 +136,17 @@ def test_another_name_is_refused_but_a_users_file_does_not_make_the_copy_unrelat
 
 
 @pytest.mark.parametrize("link", ["saves", "saves/step-1"])
-def test_a_multi_host_save_is_not_changed_behind_a_symlink(run: Copied, tmp_path: Path, link: str) -> None:
+@pytest.mark.parametrize("by_run", [False, True])
+def test_a_multi_host_save_is_not_changed_behind_a_symlink(run: Copied, tmp_path: Path, link: str, by_run: bool) -> None:
     save = "saves/step-1"
     write(run.back / save / "shard")
     Refresh(str(run.back), tmp_path).note([Entry(save, 0, "d", 0, 0)], [save], save)
     (run.back / link).symlink_to((run.back / link).rename(tmp_path / "archive"))
     refresh = Refresh(str(run.back), tmp_path)
     assert not refresh.record.saves
-    assert not compare_with_save(run.back, save, [], needs_of([], 0, same_ranks=False), refresh).different
-    assert refresh.paths == [link]
+    aside = Aside(str(run.back)) if by_run else refresh
+    assert not compare_with_save(run.back, save, [], needs_of([], 0, same_ranks=False), aside).different
+    assert aside.paths == [link]
     assert files_of(tmp_path / "archive")
 
 
