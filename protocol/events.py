@@ -330,6 +330,7 @@ class Withdrawn:
     - `removed`: the watcher saw it being deleted. For a kind with `delete: propagate`, that deletes the artifact.
     - `damaged`: the disk corrupted it, so it is fetched again, even if a user wrote it.
     - `aside`: where the data is now: a node on our shared root moved it, or a new file at the path has the same data.
+    - `is_live`: it is a live database, whose newer state is replicated instead.
     """
 
     place: Place
@@ -337,6 +338,7 @@ class Withdrawn:
     damaged: bool = False
     removed: bool = False
     aside: Place | None = None
+    is_live: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -482,9 +482,9 @@ class Agent(AgentContext):
 
     def _withdrawn_from_thread(self, place: Place, why: str) -> None:
         unreplicated = self.store.shared and self.pending.protects(place.digest)
-        self.post_from_thread(
-            e.Withdrawn(place, why, aside=self.blobstore.of_root_peers(place.digest) if unreplicated else None)
-        )
+        aside = self.blobstore.of_root_peers(place.digest) if unreplicated else None
+        is_live = self.stage >= Stage.CORE and place.path in self.ingestor.databases
+        self.post_from_thread(e.Withdrawn(place, why, aside=aside, is_live=is_live))
 
     def _damaged_from_thread(self, place: Place, why: str) -> None:
         self.damaged += 1

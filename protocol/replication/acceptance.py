@@ -548,7 +548,7 @@ class Acceptance:
             for pending in self.backlog.of(place.digest) if not (event.damaged or place.private) else ():
                 pending.removed = place
             if not others:
-                self._report_loss(place.digest, event.why)
+                self._report_loss(place.digest, event.why, event.is_live)
 
         self.ctx.commit(Batch(rows, aside, forget_places=forget), done)
 
@@ -576,7 +576,7 @@ class Acceptance:
             if record.conflict_of and record.origin != self.ctx.node:
                 self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
-    def _report_loss(self, digest: Digest, why: str) -> None:
+    def _report_loss(self, digest: Digest, why: str, is_live: bool = False) -> None:
         """Drop, and log as lost, the unreplicated versions whose only copy was a user's file that changed or vanished.
 
         A version in the WAL or in a private file stays pending, because no user modifies those and a read error may be
@@ -587,7 +587,10 @@ class Acceptance:
             if pending.own and not pending.receipts and (rests or not pending.kept):
                 said = f"{pending.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
                 if not (self.backlog.is_backed_up(pending.record) or self.backlog.was_sent(pending.record)):
-                    self.ctx.report("error", "lost", said)
+                    if is_live:
+                        self.ctx.report("info", "lost", f"{said}; its newer state is replicated instead")
+                    else:
+                        self.ctx.report("error", "lost", said)
                 self.backlog.drop(pending.record.key)
                 self.ctx.emit(Release(self.backlog.released_with(pending.record)))
 

@@ -342,3 +342,11 @@ def test_a_put_that_is_replayed_after_a_crash_retracts_the_copy_that_it_overwrot
     alpha.boot([f.Entry(new, f.Referenced(place(PATH, 6)))], new.hlc)
     assert alpha.catalog.place(PATH).digest == new.digest
     assert not alpha.core.ctx.holds(old.digest)
+
+
+def test_an_unsent_version_of_a_database_that_is_now_live_is_no_error() -> None:
+    alpha = Bench().boot()
+    made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
+    out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed", is_live=True))
+    assert [report.level for report in only(out, f.Report)] == ["info"]
+    assert f.Release((made,)) in out
