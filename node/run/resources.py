@@ -34,7 +34,7 @@ class Resources:
         self.agent = AgentLink(options.data, self.supervisor)
         self.inputs = Inputs(say)
         self.cleanup.callback(self.inputs.close)
-        self.locks = DirectoryLocks(self.cleanup, options.data)
+        self.locks = DirectoryLocks(self.cleanup)
         self.watches = RunWatches(self.agent, self.cleanup)
         self.ownership = Ownership(self.agent, self.watches, self.supervisor)
         self.other_ranks = OtherRanks(address_of(options.name, launch.host, options.folder), launch.wrappers - 1)

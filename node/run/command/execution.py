@@ -21,6 +21,7 @@ from node.run.hosts.launcher import is_local, restarts_workers
 from node.run.hosts.wrappers import run_as_other_rank
 from node.run.messages import say
 from node.run.options import Options
+from node.run.writer.directories import remove_keeping_files
 from node.run.resources import Resources
 from protocol.errors import code_of
 from protocol.streams.output import output_stream
@@ -53,7 +54,7 @@ class Execution:
         checkpoint = observer.restored
         if checkpoint is None and not options.mkdir:
             with held.watches.ending_on_error():
-                held.locks.remove_until_recreated(options.folder, say)
+                remove_keeping_files(options.folder, options.data, say)
         self._announce_checkpoint(observer, start)
         target = self._output_target(host)
         arguments = observer.arguments(checkpoint)

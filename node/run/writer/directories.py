@@ -113,11 +113,9 @@ def _label(folder: Path, depth: int) -> str:
 class DirectoryLocks:
     """The directories that an attempt has locked. `cleanup` unlocks them. Methods raise CommandError."""
 
-    def __init__(self, cleanup: ExitStack, data: Path) -> None:
-        self._data = data
+    def __init__(self, cleanup: ExitStack) -> None:
         self._cleanup = cleanup
         self._descriptors: dict[Path, int] = {}
-        self._removed: Path | None = None  # with `--no-mkdir`, until the command has created it
 
     def acquire(self, folders: Sequence[Path]) -> None:
         """Lock each of these directories that this attempt has not locked yet."""
@@ -125,20 +123,14 @@ class DirectoryLocks:
             if folder not in self._descriptors:
                 self._descriptors[folder] = self._cleanup.enter_context(_exclusive_lock(folder))
 
-    def remove_until_recreated(self, folder: Path, say: Callable[[str], None]) -> None:
-        """Remove a locked directory for a trainer that refuses an existing one, and expect the trainer to create it."""
-        _remove_keeping_files(folder, self._data, say)
-        self._removed = folder
-
     def lock_if_recreated(self) -> None:
         """Lock each directory that was removed for the command or by it, once the command has created it again.
 
         `deleted` would otherwise judge the earlier directory, and report the new one as deleted if it is moved.
         """
         for folder, descriptor in self._descriptors.items():
-            is_removed = folder == self._removed or _is_unlinked(descriptor)
-            if is_removed and _reopen(folder, descriptor) and folder == self._removed:
-                self._removed = None
+            if _is_unlinked(descriptor):
+                _reopen(folder, descriptor)
 
     def deleted(self) -> list[Path]:
         """Return the locked directories that have been deleted since. One that was moved does not count."""
@@ -185,23 +177,22 @@ def _is_unlinked(descriptor: int) -> bool:
     return False
 
 
-def _reopen(folder: Path, descriptor: int) -> bool:
-    """Point a descriptor at the directory that the command has created, and lock it. Returns whether there is one.
+def _reopen(folder: Path, descriptor: int) -> None:
+    """Point a descriptor at the directory that the command has created, if there is one, and lock it.
 
     The descriptor keeps its number, because the attempt's cleanup closes that number to release the lock.
     """
     try:
         created = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     except OSError:
-        return False
+        return
     os.dup2(created, descriptor, inheritable=False)
     os.close(created)
     with suppress(OSError):
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    return True
 
 
-def _remove_keeping_files(folder: Path, data: Path, say: Callable[[str], None]) -> None:
+def remove_keeping_files(folder: Path, data: Path, say: Callable[[str], None]) -> None:
     """Remove a directory for `--no-mkdir`. Its files are moved to its private directory. Raises CommandError.
 
     Some trainers refuse an output directory that exists. The files may be the user's, so they are not deleted.

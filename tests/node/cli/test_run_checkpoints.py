@@ -163,7 +163,7 @@ def test_a_directory_that_the_command_recreates_stays_locked_and_is_not_deleted_
     out = tmp_path / "out"
     out.mkdir()
     with ExitStack() as cleanup:
-        locks = DirectoryLocks(cleanup, tmp_path / "data")
+        locks = DirectoryLocks(cleanup)
         locks.acquire([out])
         out.rmdir()
         locks.lock_if_recreated()
@@ -171,7 +171,7 @@ def test_a_directory_that_the_command_recreates_stays_locked_and_is_not_deleted_
         out.mkdir()
         locks.lock_if_recreated()
         with pytest.raises(CommandError, match="another `spore run`"):
-            DirectoryLocks(cleanup, tmp_path / "data").acquire([out])
+            DirectoryLocks(cleanup).acquire([out])
         out.rename(tmp_path / "done")
         assert locks.deleted() == []
 
