@@ -49,8 +49,9 @@ class LocalData:
         remembered = label.relation_to(row, folder, source.directory)
         directory = local_files.best_informed(registered, remembered, label.recorded_ns)
         by_path = {found.path: found for found in checkpoints}
-        if directory.is_remembered and directory.continues and directory.attempt:
-            killed_at = None if label.ended_ns else directory.attempt.ended_ns / 1e9
+        was_judged = label.ended_ns and not directory.is_remembered  # by the attempt's last flush
+        if remembered.continues and remembered.attempt and not was_judged:
+            killed_at = None if label.ended_ns else remembered.attempt.ended_ns / 1e9
             for path in interrupted_save(root, listing, killed_at):
                 by_path[path] = Found(path, step=None, whole=False, saved_ns=0)
         snapshot = Snapshot(
