@@ -1,4 +1,4 @@
-"""Judges the last save of an attempt that was killed or lost its agent, by the signs that `node.watch.save_gate` uses."""
+"""Judges the last save of an attempt that was killed or lost its agent, by the signs of `node.watch.save_gate`."""
 
 from __future__ import annotations
 

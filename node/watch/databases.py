@@ -24,7 +24,6 @@ from node.ingest.sqlite.header import HEADER_BYTES, stated_bytes
 from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
 from node.ingest.sqlite.openers import opened_here
-from node.watch.file_store import SECOND_NS, may_hide_next_write
 from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError
 from node.ingest.stability import is_database
 from node.watch import content, deltas
@@ -45,6 +44,7 @@ from storage.snapshots.stamps import stamp_of
 if TYPE_CHECKING:
     from node.watch.database_copy import DatabaseCopy
 
+SECOND_NS = 10**9
 WHOLE_BYTES_MAX = 128 << 10  # a smaller database is packed whole, which costs less than a part of its own
 RECENT_SECONDS = 60.0  # a closed database that was written this recently is expected to change again
 COPIED_BYTES_MAX = 64 << 20  # a larger one gets no private copy for that expectation alone
@@ -290,6 +290,12 @@ def _entry_without_content(database: Database, file_statuses: Iterable[os.stat_r
     mtime_ns = max([status.st_mtime_ns, *mtimes_ns])
     stamp = database.log_stamp or stamp_of(status)
     return Entry(database.path, stamp, "f", stat.S_IMODE(status.st_mode), mtime_ns, blake3().hexdigest())
+
+
+def may_hide_next_write(time_ns: int, age_ns: int) -> bool:
+    """Whether a file's times are whole seconds and so recent that another write could leave them unchanged."""
+    tick_ns = tick_of(time_ns)
+    return tick_ns > TICK_NS and age_ns < tick_ns
 
 
 def _wait_until_commits_show(files: DatabaseFiles, last_write_ns: int) -> bool:

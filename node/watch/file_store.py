@@ -18,7 +18,7 @@ from node.watch import content
 from node.watch.access import Access
 from node.watch.content import Content
 from node.watch.continuous import ContinuousFiles
-from node.watch.databases import WHOLE_BYTES_MAX
+from node.watch.databases import WHOLE_BYTES_MAX, may_hide_next_write
 from node.watch.next_save import NextSave
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
@@ -29,7 +29,7 @@ from node.watch.settings import Settings
 from protocol.steps import step_of
 from storage.archive.tree import TIME_NS_MAX
 from storage.blobstore.leases import OpenState, writer_of
-from storage.blobstore.mappings import hides_writes, protect_pages, tick_of
+from storage.blobstore.mappings import hides_writes, protect_pages
 from storage.blobstore.outside import OutsideFile
 from storage.blobstore.safe_paths import signature_of
 from storage.blobstore.volume_links import WatchedVolume
@@ -102,7 +102,9 @@ class FileStore:
         """Store a file as it is, whatever its program writes meanwhile. Only a file at rest gets a stamp."""
         fd, path, status, _ = file
         age_ns = time.time_ns() - status.st_ctime_ns
-        is_at_rest = file.writer is OpenState.NONE and age_ns > TICK_NS and not may_hide_next_write(status.st_ctime_ns, age_ns)
+        is_at_rest = (
+            file.writer is OpenState.NONE and age_ns > TICK_NS and not may_hide_next_write(status.st_ctime_ns, age_ns)
+        )
         old = self.reusable_entry(path)
         if status.st_size > WHOLE_BYTES_MAX:
             text, extents = self.pages.store(fd, path, status, old)
@@ -275,12 +277,6 @@ def _make_writes_visible(file: SourceFile, age_ns: int) -> None:
         protect_pages(file.fd)  # a write through a mapping changes the times only if its page was clean
     elif 0 <= age_ns < SECOND_NS and writer_of(file.fd) is OpenState.PRESENT:
         raise FileChangingError("it was opened again")
-
-
-def may_hide_next_write(time_ns: int, age_ns: int) -> bool:
-    """Whether a file's times are whole seconds and so recent that another write could leave them unchanged."""
-    tick_ns = tick_of(time_ns)
-    return tick_ns > TICK_NS and age_ns < tick_ns
 
 
 def _has_holes(entry: Entry) -> bool:

@@ -33,7 +33,7 @@ from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
 from protocol.names import is_composite
-from protocol.placement.ranking import PlacementCandidate, candidate_of, durable, unranked
+from protocol.placement.ranking import PlacementCandidate, candidate_of
 from protocol.replication.deletion import Deletions
 from protocol.replication.pending import ReplicationBacklog
 from protocol.transfers.inbound import Inbound

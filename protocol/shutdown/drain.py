@@ -21,7 +21,6 @@ from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Drain, Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.placement.ranking import durable, unranked
 from protocol.replication.pending import ReplicationBacklog
 from protocol.values import Holding, Record, RecordKey, State
 

@@ -385,7 +385,9 @@ class SnapshotScheduler:
         self._ingestor.put(self._name(database), copy, not is_preexisting)
         plain_file = self._ingestor.manifest.place(database.path)
         if plain_file is not None:  # it was ingested as a plain file while it was at rest
-            self._ingestor.post(Withdrawn(plain_file, f"the database {database.path} was opened and changed", is_live=True))
+            self._ingestor.post(
+                Withdrawn(plain_file, f"the database {database.path} was opened and changed", is_live=True)
+            )
 
     def _report_failure(self, database: Database, error: Exception) -> None:
         """Log a failure and keep it as the reason for unsaved changes, unless it only repeats the last failure.

@@ -21,8 +21,8 @@ from node.run.hosts.launcher import is_local, restarts_workers
 from node.run.hosts.wrappers import run_as_other_rank
 from node.run.messages import say
 from node.run.options import Options
-from node.run.writer.directories import remove_keeping_files
 from node.run.resources import Resources
+from node.run.writer.directories import remove_keeping_files
 from protocol.errors import code_of
 from protocol.streams.output import output_stream
 

@@ -134,7 +134,9 @@ def test_an_unclosed_file_is_known_with_another_inode(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first", ["optimizer.bin", "best_model/config.json"])
 @pytest.mark.parametrize("is_whole", [False, True])
-def test_a_node_that_knows_the_killed_attempt_keeps_only_a_whole_save(tmp_path: Path, first: str, is_whole: bool) -> None:
+def test_a_node_that_knows_the_killed_attempt_keeps_only_a_whole_save(
+    tmp_path: Path, first: str, is_whole: bool
+) -> None:
     weights = str(Path(first).with_name("model.safetensors"))
     saved = {first: b'{"step": 9}'} | ({weights: NEW} if is_whole else {})
     volume = Volume(tmp_path, {first: b'{"step": 1}', weights: OLD}, saved)

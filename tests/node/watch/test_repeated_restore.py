@@ -137,7 +137,9 @@ def test_another_name_is_refused_but_a_users_file_does_not_make_the_copy_unrelat
 
 @pytest.mark.parametrize("link", ["saves", "saves/step-1"])
 @pytest.mark.parametrize("by_run", [False, True])
-def test_a_multi_host_save_is_not_changed_behind_a_symlink(run: Copied, tmp_path: Path, link: str, by_run: bool) -> None:
+def test_a_multi_host_save_is_not_changed_behind_a_symlink(
+    run: Copied, tmp_path: Path, link: str, by_run: bool
+) -> None:
     save = "saves/step-1"
     write(run.back / save / "shard")
     Refresh(str(run.back), tmp_path).note([Entry(save, 0, "d", 0, 0)], [save], save)
