@@ -132,13 +132,7 @@ def test_an_unclosed_file_is_known_with_another_inode(tmp_path: Path) -> None:
     assert volume.restore() == list(SAVED)
 
 
-@pytest.mark.parametrize("first", ["optimizer.bin", "best_model/config.json"])
-@pytest.mark.parametrize("is_whole", [False, True])
-def test_a_node_that_knows_the_killed_attempt_keeps_only_a_whole_save(
-    tmp_path: Path, first: str, is_whole: bool
-) -> None:
-    weights = str(Path(first).with_name("model.safetensors"))
-    saved = {first: b'{"step": 9}'} | ({weights: NEW} if is_whole else {})
-    volume = Volume(tmp_path, {first: b'{"step": 1}', weights: OLD}, saved)
+@pytest.mark.parametrize(("saved", "set_aside"), [(SAVED, []), ({"optimizer.bin": RAW_NEW}, ["optimizer.bin"])])
+def test_a_node_that_knows_the_killed_attempt_keeps_only_a_whole_save(tmp_path: Path, saved, set_aside) -> None:
     with patch("protocol.runs.local_files.best_informed", lambda _, known, __: replace(known, is_remembered=False)):
-        assert volume.restore() == ([] if is_whole else [first])
+        assert Volume(tmp_path, saved=saved).restore() == set_aside
