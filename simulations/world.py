@@ -17,6 +17,7 @@ from protocol.core import TICK_MS
 from protocol.fleet import Fleet
 from protocol.scope import GuestScope
 from protocol.values import NodeId, StoreId
+from simulations.checks.failures import Failure
 from simulations.checks.losses import judge_storm
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
@@ -247,8 +248,18 @@ class World:
                 if self._judge_traffic(steady, is_last=self.schedule.now_ms + 2 * LONG_STEADY_MS >= end):
                     return
                 steady = self._totals()
-        for problem in self._unconverged()[:10]:
-            self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}")
+        self._report_unconverged()
+
+    def _report_unconverged(self) -> None:
+        """Report why time ran out. A failed check hides the later ones, so the run goes on if it found only waste."""
+        problems = self._unconverged()
+        blocking = [problem for problem in problems if problem not in self.oracle.known_waste]
+        failure = Failure.NO_COPIES if blocking else Failure.WASTE
+        for problem in (blocking or problems)[:10]:
+            self.oracle.violation(f"after {self.options.heal_ms_max // 1000} healthy seconds {problem}", failure)
+        if problems and not blocking:
+            self.oracle.ignores_waste = True
+            self.settle()
 
     def _totals(self) -> Totals:
         return Totals(self.schedule.now_ms, self.env.network.bytes, self.oracle.count_rows())
@@ -261,7 +272,7 @@ class World:
             return True
         if now.row_count != before.row_count and not is_last:
             return False
-        self.oracle.violation(problem)
+        self.oracle.violation(problem, Failure.WASTE)
         return True
 
     def _steady_ms(self) -> int:

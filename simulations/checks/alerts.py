@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from protocol.alerts.values import Event, Notice
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 
 LATE_MS = 30_000  # after an incident's threshold, or after its repair
@@ -53,15 +54,15 @@ class AlertRules:
         )
         incident = next(matching, None)
         if incident is None or now_ms < incident.earliest_ms:
-            self._oracle.violation(f"a false alert was sent: {alert.message}")
+            self._oracle.violation(f"a false alert was sent: {alert.message}", Failure.NOISE)
             return
         if notice.is_recovery and not (incident.repaired_ms and alert.subject in incident.alerts):
-            self._oracle.violation(f"a false recovery was sent: {incident}")
+            self._oracle.violation(f"a false recovery was sent: {incident}", Failure.WRONG_SAFE)
         if now_ms > incident.deadline_ms and incident.is_awaited:
-            self._oracle.violation(f"{incident} was sent {now_ms - incident.deadline_ms} ms too late")
+            self._oracle.violation(f"{incident} was sent {now_ms - incident.deadline_ms} ms too late", Failure.NOISE)
         messages = incident.recoveries if notice.is_recovery else incident.alerts
         if messages.count(alert.subject) > self.repeats_max:
-            self._oracle.violation(f"{incident} was sent again")
+            self._oracle.violation(f"{incident} was sent again", Failure.NOISE)
         messages.append(alert.subject)
 
     def is_waiting(self) -> bool:
@@ -71,4 +72,6 @@ class AlertRules:
     def judge(self) -> None:
         for incident in self.incidents:
             if incident.is_awaited:
-                self._oracle.violation(f"{'the recovery from ' * bool(incident.alerts)}{incident} was never sent")
+                self._oracle.violation(
+                    f"{'the recovery from ' * bool(incident.alerts)}{incident} was never sent", Failure.WRONG_SAFE
+                )

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from protocol.errors import Code, Reason
 from protocol.values import NodeId, Record, State
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 
 
@@ -39,7 +40,9 @@ def judge_storm(oracle: Oracle) -> None:
         set_back = [node for node in oracle.were_set_back if record.digest in oracle.stores[node].held_since]
         copies = oracle.kept(record) - oracle.count_former_holders(record)
         if not set_back and copies >= oracle.needed(record) and _all_ephemeral(oracle, holders):
-            oracle.violation(f"{record.name} was durable, and was lost with ephemeral machines: {', '.join(holders)}")
+            oracle.violation(
+                f"{record.name} was durable, and was lost with ephemeral machines: {', '.join(holders)}", Failure.LOSS
+            )
 
 
 def _lost(oracle: Oracle) -> list[Record]:

@@ -36,6 +36,7 @@ from protocol.values import (
     StoreId,
 )
 from simulations.checks import retention
+from simulations.checks.failures import Failure
 from simulations.checks.headroom import TrainerDisk
 from simulations.engine.disks import LocalDisk, SimFile, StoreDisk, is_users
 from simulations.engine.schedule import Schedule
@@ -69,6 +70,9 @@ class Oracle(retention.History):
     def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
         super().__init__(schedule, fleet)
         self.violations: list[str] = []
+        self.failures: dict[Failure, str] = {}  # the first violation of each class, also beyond VIOLATIONS_MAX
+        self.known_waste: set[str] = set()
+        self.ignores_waste = False
         self.promises: dict[tuple[str, Digest], Promise] = {}
         self.records: dict[RecordKey, Record] = {}  # every record that any disk ever had
         self.requests: dict[int, Request] = {}
@@ -116,10 +120,16 @@ class Oracle(retention.History):
         if all(known is not store for known in self._distinct):  # by identity: a cloned root has the same UUID
             self._distinct.append(store)
 
-    def violation(self, message: str) -> None:
+    def violation(self, message: str, failure: Failure = Failure.UNCLASSIFIED) -> None:
         line = f"at {self.schedule.now_ms} ms: {message}"
+        self.failures.setdefault(failure, line)
         if len(self.violations) < VIOLATIONS_MAX and line not in self.violations:
             self.violations.append(line)
+
+    def waste(self, problems: list[str]) -> list[str]:
+        """Mark obstacles to convergence that endanger no data. Returns them, unless waste has been reported."""
+        self.known_waste.update(problems)
+        return [] if self.ignores_waste else problems
 
     # --- ingestion ---
 
@@ -137,13 +147,16 @@ class Oracle(retention.History):
         versions = self.disks[node].catalog.versions(record.name)
         adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
         if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
-            self.violation(f"{node} gave a new version of {record.name} an older timestamp than the previous one")
+            self.violation(
+                f"{node} gave a new version of {record.name} an older timestamp than the previous one",
+                Failure.WRONG_CONTENT,
+            )
 
     def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
         """A node must not ingest an old replica that it published itself as a user's new version."""
         versions = self.disks[node].catalog.versions(name)
         if versions and versions[0].digest != digest:
-            self.violation(f"{node} ingests its own replica of {name} as a new version")
+            self.violation(f"{node} ingests its own replica of {name} as a new version", Failure.WRONG_CONTENT)
 
     def logged(self, node: NodeId, entry: Entry) -> None:
         """Record that a node has synced a version to its write-ahead log, and must not lose the content from now on."""
@@ -213,16 +226,25 @@ class Oracle(retention.History):
         if record.conflict_of:
             self.conflict_copies[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
-            self.violation(f"{record.origin} used the timestamp {record.hlc} for two contents of {record.name}")
+            self.violation(
+                f"{record.origin} used the timestamp {record.hlc} for two contents of {record.name}",
+                Failure.WRONG_CONTENT,
+            )
 
     def _making_space(self, tombstone: Record) -> None:
         """Check that a checkpoint dropped for space was deleted by its trainer and has enough durable successors."""
         for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
             store = self.stores[record.origin]
             if not retention.is_outgrown(self, record):
-                self.violation(f"{tombstone.origin} deleted {record.name} to free space, and too few newer are durable")
+                self.violation(
+                    f"{tombstone.origin} deleted {record.name} to free space, and too few newer are durable",
+                    Failure.LOSS,
+                )
             if any(store.files[path].users for path in store.paths_of(record.digest)):
-                self.violation(f"{tombstone.origin} deleted {record.name} to free space, and its trainer still has it")
+                self.violation(
+                    f"{tombstone.origin} deleted {record.name} to free space, and its trainer still has it",
+                    Failure.LOSS,
+                )
 
     def _state(self, holding: Holding) -> None:
         self._authored[holding.key, holding.seq] = None
@@ -246,7 +268,7 @@ class Oracle(retention.History):
             for item in message.parcels:
                 self._check_record(node, peer, item.record)
             if self.fleet.host(peer).excluded and not message.answers:
-                self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
+                self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync", Failure.WASTE)
 
     def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
         """Check that the rows that a node sends are committed and true, and count each record's gossip hops."""
@@ -267,14 +289,18 @@ class Oracle(retention.History):
 
     def _check_holding(self, node: NodeId, holding: Holding) -> None:
         if (holding.key, holding.seq) not in self._authored:
-            self.violation(f"{node} sent a replica announcement that its author {holding.node} never committed")
+            self.violation(
+                f"{node} sent a replica announcement that its author {holding.node} never committed", Failure.WRONG_SAFE
+            )
         if self.fleet.host(holding.node).excluded and holding.present:
             self.violation(f"{holding.node} is excluded from sync and announces that it holds a replica")
         store = self.stores[node]
         current = holding.node == node and holding.store == store.store and not store.gone
         is_missing = current and holding.present and not store.holds(holding.digest)
         if is_missing and self._is_newest(node, holding) and not self._is_unaware(node, holding.digest):
-            self.violation(f"{node} stated that it holds {_short(holding.digest)}, and its disk does not")
+            self.violation(
+                f"{node} stated that it holds {_short(holding.digest)}, and its disk does not", Failure.WRONG_SAFE
+            )
 
     def _is_unaware(self, node: NodeId, digest: Digest) -> bool:
         """Whether a user or a root peer removed a file that the node's manifest still lists."""
@@ -310,7 +336,9 @@ class Oracle(retention.History):
 
     def _put_answered(self, node: NodeId, request: Request, record: Record) -> None:
         if request.digest is not None and record.digest != request.digest:
-            self.violation(f"{node} answered a put of {request.name} with the digest of different content")
+            self.violation(
+                f"{node} answered a put of {request.name} with the digest of different content", Failure.WRONG_CONTENT
+            )
         disk, store = self.disks[node], self.stores[node]
         logged = (entry.record for entry in disk.pending() if isinstance(entry.source, Inline))
         is_repeated = any((each.name, each.digest) == (record.name, record.digest) for each in logged)
@@ -320,7 +348,9 @@ class Oracle(retention.History):
         if not safe and store.gone and self.schedule.now_ms in lost_ms:
             return  # the root vanished in the instant of the answer, which no node can know
         if not safe and record.digest not in store.by_user and not self.superseded(record):  # during the wait
-            self.violation(f"{node} answered that {request.name} is accepted, and its disk does not have it")
+            self.violation(
+                f"{node} answered that {request.name} is accepted, and its disk does not have it", Failure.WRONG_SAFE
+            )
         self._promise(node, record, False)
 
     def _wait_answered(self, node: NodeId, request: Request, record: Record) -> None:
@@ -328,7 +358,8 @@ class Oracle(retention.History):
         have = sum(store.store != own for store in self.countable(node, record.digest))
         if have < request.copies:
             self.violation(
-                f"{node} answered that {request.name} has {request.copies} remote copies, but only {have} exist"
+                f"{node} answered that {request.name} has {request.copies} remote copies, but only {have} exist",
+                Failure.WRONG_SAFE,
             )
 
     def countable(self, node: NodeId, digest: Digest) -> set[StoreDisk]:
@@ -409,7 +440,7 @@ class Oracle(retention.History):
         needed = retention.copies_kept(self, record) if was_changed else self.needed(record)
         if self.kept(record) < needed and not self.superseded(record) and not broken:
             have = f"{self.kept(record)} of {needed} required remote copies"
-            self.violation(f"{node} released {record.name} from its WAL with {have}")
+            self.violation(f"{node} released {record.name} from its WAL with {have}", Failure.WRONG_SAFE)
 
     def _may_release_for_space(self, node: NodeId, digest: Digest) -> bool:
         """Whether a trainer has deleted this content and needs its space, or `_is_given_up` has checked its unlink."""
@@ -458,7 +489,9 @@ class Oracle(retention.History):
     def replacing(self, node: NodeId, path: str, there: SimFile, record: Record) -> None:
         """Check that writing a replica does not overwrite a file that a user wrote and that must be kept."""
         if not retention.may_replace(self, node, there, record):
-            self.violation(f"{node} replaced its user's own file {path} with {record.name} of {record.origin}")
+            self.violation(
+                f"{node} replaced its user's own file {path} with {record.name} of {record.origin}", Failure.HARM
+            )
 
     def unlinking(self, node: NodeId, places: Iterable[Place]) -> None:
         store = self.stores[node]
@@ -466,7 +499,9 @@ class Oracle(retention.History):
             if not store.is_same(place):
                 continue
             if store.files[place.path].users and not self._was_known(place.digest):
-                self.violation(f"{node} removed a user's file although no delete of the artifact covered its content")
+                self.violation(
+                    f"{node} removed a user's file although no delete of the artifact covered its content", Failure.HARM
+                )
             here = any(path != place.path for path in store.paths_of(place.digest))
             if not here:
                 self._excuse_forgotten(place.digest, store)
@@ -477,7 +512,7 @@ class Oracle(retention.History):
                 continue
             last = not here and not self.elsewhere(place.digest, store) and self.required(place.digest)
             if last and not any(place.digest in other.by_user for other in self.unnoticed_losses(node, place.digest)):
-                self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})")
+                self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})", Failure.LOSS)
             elif not here and not self._was_spare(node, place):
                 self._check_eviction(node, store, place.digest)
 
@@ -550,7 +585,9 @@ class Oracle(retention.History):
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
             unnoticed = self.unnoticed_losses(node, digest)
             if len({*left, *unnoticed}) < retention.copies_kept(self, record):
-                self.violation(f"{node} evicted its copy of {record.name} while only {len(left)} others have one")
+                self.violation(
+                    f"{node} evicted its copy of {record.name} while only {len(left)} others have one", Failure.LOSS
+                )
             if has_asked:
                 self.evicted.add((node, digest))
 
@@ -592,7 +629,7 @@ class Oracle(retention.History):
         fetching = [r.digest for r in self.requests.values() if r.node == node and r.what == "get"]
         is_replication = peer != node and any(digest not in fetching for digest in digests)
         if is_replication and not (space and space[0]):
-            self.violation(f"{node} accepts data from {peer} although its disk is at its cap")
+            self.violation(f"{node} accepts data from {peer} although its disk is at its cap", Failure.HARM)
         for reason in self.closed.get(node, ()) if peer != node else ():
             self.violation(f"{node} {reason} and accepts data from {peer}")
         if is_replication and self.fleet.host(node).excluded:
@@ -600,7 +637,7 @@ class Oracle(retention.History):
 
     def reserved(self, node: NodeId, used_bytes: int, cap_bytes: int, refused: tuple[str, ...]) -> None:
         if not all(refused) and used_bytes > cap_bytes:
-            self.violation(f"{node} reserved space up to {used_bytes} bytes, over its cap of {cap_bytes}")
+            self.violation(f"{node} reserved space up to {used_bytes} bytes, over its cap of {cap_bytes}", Failure.HARM)
 
     def publishing(self, node: NodeId, effect: Publish) -> None:
         for item in effect.items:
@@ -619,7 +656,9 @@ class Oracle(retention.History):
             forgotten = named.keys().isdisjoint((key, apart.key)) and key not in self.disks[node].released
             is_safe = self.copies(record) >= self.needed(record) or self.rests_in_bucket(record.digest)
             if forgotten and not is_safe and not self.superseded(record):
-                self.violation(f"{node} shut down without listing {record.name}, which is not durable")
+                self.violation(
+                    f"{node} shut down without listing {record.name}, which is not durable", Failure.WRONG_SAFE
+                )
 
     def vanished(self, node: NodeId) -> None:
         """Record that a machine was destroyed. Only its versions that other nodes hold now are required to survive."""

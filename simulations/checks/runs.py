@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from protocol.composites import position_of
 from protocol.names import is_composite
 from protocol.values import Digest, NodeId, Record
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.checks.snapshots import SnapshotRules
 from simulations.engine.disks import LocalDisk
@@ -162,7 +163,10 @@ class RunRules:
         """Note that an attempt exited with 0 or 75, or that a user went back to a snapshot, which may lack copies."""
         snapshot = self.snapshots[index.name]
         if attempt.rank < self._floor_rank:
-            self.oracle.violation(f"{attempt.node} ended the run with {snapshot}, although it had gone on elsewhere")
+            self.oracle.violation(
+                f"{attempt.node} ended the run with {snapshot}, although it had gone on elsewhere",
+                Failure.WRONG_CONTENT,
+            )
             return
         if is_durable and index.origin == attempt.node:
             self.parts.reported_durable(index)
@@ -175,7 +179,9 @@ class RunRules:
         if winner is None or not attempt.has_caught_up:
             return
         if winner.rank < attempt.rank:
-            self.oracle.violation(f"an outdated attempt on {winner.node} stopped the attempt on {attempt.node}")
+            self.oracle.violation(
+                f"an outdated attempt on {winner.node} stopped the attempt on {attempt.node}", Failure.HARM
+            )
 
     def deleting(self, known: list[Record]) -> list[RunSnapshot]:
         """Note that a user deletes the lines of these snapshots. Returns what `undeleted` needs."""
@@ -203,7 +209,7 @@ class RunRules:
         """Check that a node shows no snapshot of the lines whose deletion has certainly been committed."""
         for snapshot in (self.snapshots[index.name] for index in snapshots):
             if snapshot.root in certain:
-                self.oracle.violation(f"{node} shows {snapshot} of a deleted run")
+                self.oracle.violation(f"{node} shows {snapshot} of a deleted run", Failure.WRONG_CONTENT)
 
     def chose(self, node: NodeId, index: Record | None) -> None:
         """Check the snapshot that an up-to-date node would restore."""
@@ -212,7 +218,9 @@ class RunRules:
             return
         if chosen is not None and (chosen.content == floor.content or self._follows(chosen, floor)):
             return
-        self.oracle.violation(f"{node} restores {chosen or 'nothing'}, and the run had reached {floor}")
+        self.oracle.violation(
+            f"{node} restores {chosen or 'nothing'}, and the run had reached {floor}", Failure.WRONG_CONTENT
+        )
 
     def _follows(self, chosen: RunSnapshot, floor: RunSnapshot) -> bool:
         if chosen.attempt.rank > self._floor_rank or chosen.attempt.node == self.intruder:
@@ -268,14 +276,14 @@ class RunRules:
             equals = [each for each in self.snapshots.values() if {*start.content.saves} <= {*each.content.saves}]
             if not any(self._is_restorable(e) or self._is_destroyed(e) or e.name in self.gave_way for e in equals):
                 self.gave_way.add(start.name)  # one report is enough
-                self.oracle.violation(f"an attempt started from {start}, which cannot be restored")
+                self.oracle.violation(f"an attempt started from {start}, which cannot be restored", Failure.LOSS)
 
     def check(self) -> None:
         self._check_starts()
         for label, snapshot in list(self.held.items()):
             if not self._is_restorable(snapshot) and not self._is_destroyed(snapshot):
                 del self.held[label]  # one report is enough
-                self.oracle.violation(f"{snapshot} is held as {label}, and cannot be restored")
+                self.oracle.violation(f"{snapshot} is held as {label}, and cannot be restored", Failure.LOSS)
         best = self._best
         if best is None or self._now_ms() >= self._best_until_ms or self._is_deleted(best):
             return
@@ -285,7 +293,9 @@ class RunRules:
         if not any(map(self._is_restorable, equals)):
             self._best = None
             if not any(map(self._is_destroyed, equals)):
-                self.oracle.violation(f"{best} was durable, and no snapshot with as much progress is left")
+                self.oracle.violation(
+                    f"{best} was durable, and no snapshot with as much progress is left", Failure.LOSS
+                )
 
     def surplus(self, node: NodeId, current: Record, keep_last: int) -> list[str]:
         """Describe the excess if a node lists more checkpoints of the current line than the bound allows."""
@@ -299,4 +309,4 @@ class RunRules:
         bound = keep_last + EXTRA_MAX + GUEST_EXTRA_MAX * was_handed_over
         if len(newest) <= bound:
             return []
-        return [f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {bound}"]
+        return self.oracle.waste([f"{node} keeps {len(newest)} checkpoints of a run, and the bound is {bound}"])

@@ -13,6 +13,7 @@ from protocol.composites import retired_epoch
 from protocol.events import Declare
 from protocol.shares.saves import Save
 from protocol.values import Digest, NodeId, Record
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import StoreDisk
 
@@ -75,7 +76,7 @@ class SaveRules:
             problem = "a file is missing or truncated"
         else:
             return true
-        self.oracle.violation(f"{node} hands out {save.name}, and {problem}")
+        self.oracle.violation(f"{node} hands out {save.name}, and {problem}", Failure.WRONG_CONTENT)
         return None
 
     def reported_available(self, node: NodeId, save: Save) -> None:
@@ -83,7 +84,7 @@ class SaveRules:
         oracle = self.oracle
         absent = (r for r in save.records if not (oracle.elsewhere(r.digest) or oracle.was_destroyed(r.digest)))
         if self.handed_out(node, save) and (save.name, save.epoch) not in self._retired and any(absent):
-            oracle.violation(f"{node} hands out {save.name}, and no disk has one of its parts")
+            oracle.violation(f"{node} hands out {save.name}, and no disk has one of its parts", Failure.WRONG_SAFE)
 
     def reported_durable(self, node: NodeId, save: Save) -> bool:
         """Check that every part has its copies, and one outside the job. Returns whether this is a new promise."""
@@ -96,9 +97,13 @@ class SaveRules:
             holders = (holders | unnoticed) - {oracle.written_on(record)}
             true.outside[record.digest] = len(holders.difference(true.stores))
             if len(holders) < oracle.needed(record):
-                oracle.violation(f"{node} reported {save.name} as durable, and a part has {len(holders)} copies")
+                oracle.violation(
+                    f"{node} reported {save.name} as durable, and a part has {len(holders)} copies", Failure.WRONG_SAFE
+                )
             elif not true.outside[record.digest]:
-                oracle.violation(f"{node} reported {save.name} as durable, and only its job's hosts have a part")
+                oracle.violation(
+                    f"{node} reported {save.name} as durable, and only its job's hosts have a part", Failure.WRONG_SAFE
+                )
         true.records, self._promised[save.name, save.epoch] = save.records, true
         return True
 
@@ -117,9 +122,9 @@ class SaveRules:
         later = (each for each in self.saves if each.folder == true.folder and self.may_outrank(each, true))
         needed = self.oracle.needed(true.records[0])
         if not any(self._was_replicated(each, needed) for each in later) and not self._has_lost(true):
-            self.oracle.violation(f"{node} retired {true.name}, which is the newest durable checkpoint")
+            self.oracle.violation(f"{node} retired {true.name}, which is the newest durable checkpoint", Failure.LOSS)
         if true.folder.startswith("watch/") and not (self._has_lost(true) or self._is_matched(true, needed)):
-            self.oracle.violation(f"{node} retired {true.name}, which has the best durable progress")
+            self.oracle.violation(f"{node} retired {true.name}, which has the best durable progress", Failure.LOSS)
 
     def _is_matched(self, save: TrueSave, needed: int) -> bool:
         """Whether another save with as much progress was replicated. Its own retirement is checked in turn."""
@@ -157,4 +162,6 @@ class SaveRules:
             outside = [store for store in self.oracle.distinct_stores() if store not in save.stores]
             if not all(any(store.holds(digest) for store in outside) for digest in save.outside):
                 save.is_retired = True  # one report is enough
-                self.oracle.violation(f"{save.name} was durable and is kept, and would be lost with its job's hosts")
+                self.oracle.violation(
+                    f"{save.name} was durable and is kept, and would be lost with its job's hosts", Failure.WRONG_SAFE
+                )

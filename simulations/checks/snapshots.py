@@ -14,6 +14,7 @@ from protocol.composites import Position, position_of, retired_epoch, retirement
 from protocol.holds import HELD, hold_of
 from protocol.names import OWN_FOLDER, called, is_composite
 from protocol.values import NO_DIGEST, Digest, NodeId, Record
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk, StoreDisk
 
@@ -84,7 +85,10 @@ class SnapshotRules:
             unnoticed = lost & oracle.countable(snapshot.writer, digest)
             count = len((holders | unnoticed) - {own})
             if count < oracle.needed(index) and not oracle.rests_in_bucket(digest):
-                oracle.violation(f"{snapshot.writer} reported {index.name} as durable, and a part has {count} copies")
+                oracle.violation(
+                    f"{snapshot.writer} reported {index.name} as durable, and a part has {count} copies",
+                    Failure.WRONG_SAFE,
+                )
 
     def pruning(self, head: Record, keep: int) -> None:
         """Release the ancestors beyond the newest `keep`, if a later snapshot of their line has been replicated."""
@@ -157,7 +161,8 @@ class SnapshotRules:
             if absent and not self._is_excused(snapshot, index):
                 snapshot.released = True  # one report is enough
                 oracle.violation(
-                    f"{index.name} was durable and is kept, and no disk has its part {absent[0].hex()[:12]}"
+                    f"{index.name} was durable and is kept, and no disk has its part {absent[0].hex()[:12]}",
+                    Failure.LOSS,
                 )
 
     def _is_excused(self, snapshot: TrueSnapshot, index: Record) -> bool:
@@ -185,10 +190,12 @@ class SnapshotRules:
                 is_unknown = oracle.has_forgotten(node) and is_earlier
                 is_forgotten |= is_unknown and all(map(self._is_backed_up, snapshot.digests))
                 if not (whole or is_forgotten or self._is_excused(snapshot, index)):
-                    oracle.violation(f"{index.name} was durable and is kept, and {node} lacks some of its records")
+                    oracle.violation(
+                        f"{index.name} was durable and is kept, and {node} lacks some of its records", Failure.LOSS
+                    )
             for path, file in store.files.items():
                 if file.digest in self.digests and not path.startswith(f"{OWN_FOLDER}/"):
-                    oracle.violation(f"{node} has published a part of a stream at {path}")
+                    oracle.violation(f"{node} has published a part of a stream at {path}", Failure.WRONG_CONTENT)
 
     def garbage(self, node: NodeId, disk: LocalDisk, clock_ms: int = 0) -> list[str]:
         """Describe the retired records and the unreferenced parts that a node of this release still has.
@@ -205,7 +212,7 @@ class SnapshotRules:
         rows = [r.name for r in catalog.tables.records.values() if r.digest == NO_DIGEST and retired_epoch(r.name)]
         if len(rows) > len(set(rows)):
             problems.append(f"{node} still has {len(rows)} retirements of {len(set(rows))} epochs")
-        return problems
+        return self.oracle.waste(problems)
 
 
 def is_retired_on(disk: LocalDisk, record: Record, clock_ms: int = 0) -> bool:

@@ -21,6 +21,7 @@ from protocol.values import (
     StoreId,
     text_in,
 )
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
 from simulations.engine.disks import StoreDisk
@@ -142,7 +143,6 @@ class Verdict:
             ("incoming transfers", len(incoming)),
             ("artifacts being pulled", len(core.swarms.under_way.keys() - futile)),
             ("digests arriving", len(core.inbound.arriving.keys() - futile)),
-            ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
             ("commits in progress", len(core.ctx._started)),
             ("rows shown before they are durable", len(core.ctx._records) + len(core.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._is_unreplicable(e.record)])),
@@ -150,7 +150,9 @@ class Verdict:
             ("requests waiting", core.backlog.waiting()),
         )
         problems = [f"{node.name} still has {count} {what}" for what, count in counts if count]
-        return problems + self._abandoned_uploads(node)
+        if open_offers := sum(not _only(offer.records, futile) for offer in offers):
+            problems += self.oracle.waste([f"{node.name} still has {open_offers} offers open"])
+        return problems + self.oracle.waste(self._abandoned_uploads(node))
 
     def _abandoned_uploads(self, node: SimNode) -> list[str]:
         """Describe leftover chunks on this node that were uploaded from files whose writer never finished them."""
@@ -315,7 +317,9 @@ class Verdict:
         if (keepers and not broken) or (not keepers and outlives and not is_outgrown(self.oracle, record)):
             self.lost.append(name)
             who = ", ".join(promise.guarantors)
-            self.oracle.violation(f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost")
+            self.oracle.violation(
+                f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost", Failure.LOSS
+            )
 
     def _handed_on(self, node: NodeId, record: Record) -> bool:
         """Whether a node may drop a replicated version.
@@ -369,13 +373,17 @@ class Verdict:
         for node in self.living():
             versions = node.disk.catalog.versions(name)
             if any(self._is_resurrected(version, known) for version in versions):
-                self.oracle.violation(f"on {node.name} a deleted version of {name} is live again")
+                self.oracle.violation(
+                    f"on {node.name} a deleted version of {name} is live again", Failure.WRONG_CONTENT
+                )
             gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
             expected = [version for version in known if version in versions or version not in gone]
             if expected and (not versions or versions[0] != expected[-1]):
                 found = f"{versions[0].hlc} of {versions[0].origin}" if versions else "none"
                 newest = f"{expected[-1].hlc} of {expected[-1].origin}"
-                self.oracle.violation(f"{node.name} has {found} as the newest version of {name}, not {newest}")
+                self.oracle.violation(
+                    f"{node.name} has {found} as the newest version of {name}, not {newest}", Failure.WRONG_CONTENT
+                )
 
     def _is_resurrected(self, version: Record, known: list[Record]) -> bool:
         """Whether a deleted version is live again, unless a node that rejoined after months brought it back."""
@@ -404,14 +412,17 @@ class Verdict:
         host = self.env.fleet.host(node.name)
         catalog = node.disk.catalog
         for problem in self._outdated_paths_of(node):
-            self.oracle.violation(problem)
+            self.oracle.violation(problem, Failure.WRONG_CONTENT)
         held = [p for p in catalog.tables.holdings.values() if p.node == node.name and p.present]
         held = [holding for holding in held if holding.store == node.store.store]
         if host.excluded and held:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
         for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
             if not catalog.places(digest):
-                self.oracle.violation(f"{node.name} advertises a copy of {digest.hex()[:12]}, but lists no file for it")
+                self.oracle.violation(
+                    f"{node.name} advertises a copy of {digest.hex()[:12]}, but lists no file for it",
+                    Failure.WRONG_SAFE,
+                )
 
     def has_outdated_paths(self) -> bool:
         return any(self._outdated_paths_of(node) for node in self.living())

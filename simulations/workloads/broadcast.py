@@ -14,6 +14,7 @@ from protocol.errors import Code, Reason
 from protocol.events import Put
 from protocol.replication.broadcast_time import Bound, bound
 from protocol.values import NodeId, StoreId
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
@@ -118,9 +119,9 @@ class Broadcast:
         oracle, figures = self.env.oracle, self.figures()
         for name in self.receivers():
             if self.digest not in self.nodes[name].store.held_since:
-                oracle.violation(f"{name} never got {NAME}")
+                oracle.violation(f"{name} never got {NAME}", Failure.NO_COPIES)
         times_max = TIMES_MAX_DEATHS if any(node.gone for node in self.nodes.values()) else TIMES_MAX
         if figures["times_bound"] > times_max:
-            oracle.violation(f"the broadcast took {figures['times_bound']} times the minimum time")
+            oracle.violation(f"the broadcast took {figures['times_bound']} times the minimum time", Failure.WASTE)
         if figures["wire"] > WIRE_MAX:
-            oracle.violation(f"{figures['wire']} bytes were sent for each byte received")
+            oracle.violation(f"{figures['wire']} bytes were sent for each byte received", Failure.WASTE)

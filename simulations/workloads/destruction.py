@@ -17,6 +17,7 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Audit
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from protocol.verdict import CopyReport, Evidence, FileReport, MemberVerdict, Verdict, decide
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
 from simulations.checks.retention import has_expired
 from simulations.engine.disks import StoreDisk
@@ -124,7 +125,9 @@ class Destruction:
         for question in self._destroyed:
             for record in self._promised(question):
                 if not self.oracle.elsewhere(record.digest):
-                    self.oracle.violation(f"{record.name} is lost although `safe` said yes for {question.names}")
+                    self.oracle.violation(
+                        f"{record.name} is lost although `safe` said yes for {question.names}", Failure.LOSS
+                    )
 
     def _promised(self, question: Question) -> list[Record]:
         oracle, since_ms = self.oracle, question.asked_ms
@@ -149,4 +152,6 @@ class Destruction:
             holders = [store for store in outside if store.holds(record.digest)]
             if not oracle.in_bucket(record.digest) and all(lasting and store.ephemeral for store in holders):
                 copies = "only ephemeral copies" if holders else "no copy"
-                oracle.violation(f"`safe` said yes for {question.names}, and {record.name} had {copies} {when}")
+                oracle.violation(
+                    f"`safe` said yes for {question.names}, and {record.name} had {copies} {when}", Failure.WRONG_SAFE
+                )

@@ -23,6 +23,7 @@ from protocol.shares.saves import Save
 from protocol.streams.sharing import RetiredSaveError, ShareWriter, next_count, slack_ms
 from protocol.streams.summary import short_name
 from protocol.values import NodeId
+from simulations.checks.failures import Failure
 from simulations.checks.saves import SaveRules, TrueSave
 from simulations.checks.snapshots import SnapshotRules
 from simulations.engine.disks import EPOCH_MS
@@ -400,7 +401,7 @@ class Jobs:
                 problems += [f"{save.name} is not pruned" for save in surplus]
                 extra = [save for save in older if save.key in history and view.is_durable(save.records[-1])]
                 problems += [f"{run.folder} keeps {len(extra)} more saves"] * (len(extra) > EXTRA_MAX)
-        return problems
+        return self.env.oracle.waste(problems)
 
     def judge(self, living: list[SimNode]) -> None:
         """Check that every node would resume from the newest kept save, or from a later one."""
@@ -412,7 +413,9 @@ class Jobs:
                 true = self.rules.handed_out(node.name, newest) if newest else None
                 others = (save for save in kept if save is not true)
                 for save in (save for save in others if true is None or not self.rules.may_outrank(true, save)):
-                    self.env.oracle.violation(f"{save.name} was durable and is kept, and {node.name} does not offer it")
+                    self.env.oracle.violation(
+                        f"{save.name} was durable and is kept, and {node.name} does not offer it", Failure.LOSS
+                    )
 
 
 def hosts_of(attempt: str, nodes: list[SimNode], ranks: int) -> list[Host]:

@@ -15,6 +15,7 @@ from protocol.effects import Answer, PrivateCopy, Source
 from protocol.events import Adopt, AdoptRecords, Await, Cancel, FleetChanged, Follow, Sync, Want
 from protocol.names import is_composite
 from protocol.values import NO_DIGEST, NodeId, Record, State
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
@@ -91,7 +92,9 @@ class Operators:
             return
         staged = node.blobstore.staged.get(record.digest)
         if not (staged is not None and staged.complete) and not node.store.paths_of(record.digest):
-            self.oracle.violation(f"{node.name} answered that it fetched {record.name}, and its disk does not have it")
+            self.oracle.violation(
+                f"{node.name} answered that it fetched {record.name}, and its disk does not have it", Failure.WRONG_SAFE
+            )
         elif here:
             node.later(0, self._follow, node, record)
 
@@ -108,7 +111,9 @@ class Operators:
             return
         there, digest = node.store.files.get(path), answer.record.digest
         if (there is None or there.digest != digest) and digest not in node.store.by_user and not node.store.shared:
-            self.oracle.violation(f"{node.name} answered that {answer.record.name} is at {path}, and it is not")
+            self.oracle.violation(
+                f"{node.name} answered that {answer.record.name} is at {path}, and it is not", Failure.WRONG_CONTENT
+            )
 
     # --- sync ---
 
@@ -130,10 +135,12 @@ class Operators:
             if sync.to and item.ended and not item.why:
                 node.count_hit("synced")
                 if not self.oracle.ever_held(sync.to, item.record.digest):
-                    self.oracle.violation(f"{node.name} reports {item.record.name} on {sync.to}, which never had it")
+                    self.oracle.violation(
+                        f"{node.name} reports {item.record.name} on {sync.to}, which never had it", Failure.WRONG_SAFE
+                    )
         node.handle(Cancel(request))
         if node.up and request in node.core.sync_requests.requests:
-            self.oracle.violation(f"{node.name} still tracks a sync request that was cancelled")
+            self.oracle.violation(f"{node.name} still tracks a sync request that was cancelled", Failure.WASTE)
 
     # --- cancel ---
 
@@ -178,9 +185,13 @@ class Operators:
         if answer.error or answer.record is None:
             return
         if answer.record.digest != record.digest:
-            self.oracle.violation(f"{node.name} adopted {record.name} but reported a different digest")
+            self.oracle.violation(
+                f"{node.name} adopted {record.name} but reported a different digest", Failure.WRONG_CONTENT
+            )
         elif not self.oracle.elsewhere(record.digest) and not self.oracle.was_destroyed(record.digest):
-            self.oracle.violation(f"{node.name} answered that the fleet has {record.name}, and no disk does")
+            self.oracle.violation(
+                f"{node.name} answered that the fleet has {record.name}, and no disk does", Failure.WRONG_SAFE
+            )
 
     # --- the hosts file ---
 

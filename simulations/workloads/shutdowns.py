@@ -8,6 +8,7 @@ from random import Random
 from protocol.effects import Answer
 from protocol.events import Drain, Notice
 from protocol.values import Record
+from simulations.checks.failures import Failure
 from simulations.checks.oracle import Request
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
@@ -49,7 +50,9 @@ class Shutdowns:
                 is_unnoticed = bool(self.oracle.unnoticed_losses(node.name, record.digest))
                 needed = not (self.oracle.superseded(record) or is_destroyed or is_unnoticed)
                 if needed and not self.oracle.elsewhere(record.digest, node.store):
-                    self.oracle.violation(f"{node.name} answered that it is drained, and only it has {record.name}")
+                    self.oracle.violation(
+                        f"{node.name} answered that it is drained, and only it has {record.name}", Failure.WRONG_SAFE
+                    )
         node.later(self.random.randint(*UNDO_MS), self._undo_drain, node)
 
     def _undo_drain(self, node: SimNode) -> None:

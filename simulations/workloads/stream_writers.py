@@ -16,6 +16,7 @@ from protocol.retention import live_expiry
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import Digest, NodeId, Record
+from simulations.checks.failures import Failure
 from simulations.checks.snapshots import SnapshotRules
 from simulations.engine.disks import LocalDisk
 from simulations.fakes.environment import Environment
@@ -157,7 +158,9 @@ class StreamWriters:
             if live_expiry.has_expired(view, newest):
                 written_ms = max(self._written_ms.get(epoch, 0) for epoch in view.epochs(stream))
                 if self.env.schedule.now_ms - written_ms < self._expiry_ms:
-                    self.oracle.violation(f"{node.name} deletes {stream} as expired, and it has a recent snapshot")
+                    self.oracle.violation(
+                        f"{node.name} deletes {stream} as expired, and it has a recent snapshot", Failure.LOSS
+                    )
                 node.count_hit("stream_expired")
                 self.rules.deleting(stream, node.name)
                 run_program(node, declare(pruning.delete_stream(view, stream)))
@@ -301,7 +304,7 @@ class StreamWriters:
         staying += [each for each in line if (each.writer, each.digests[-1]) in oracle.brought]
         needed = {digest for each in staying for digest in each.digests}
         surplus = [each for each in line if each.digests[-1] not in needed and each.position.epoch not in writing]
-        return [f"{job.node.name} has not pruned {each.name}" for each in surplus[:1]]
+        return self.oracle.waste([f"{job.node.name} has not pruned {each.name}" for each in surplus[:1]])
 
     def judge(self, living: list[SimNode]) -> None:
         if self._sources:

@@ -13,6 +13,7 @@ from protocol.effects import INLINE_BYTES_MAX
 from protocol.gossip.capabilities import PATIENCE_MS
 from protocol.names import called, is_folder, is_folder_path
 from protocol.values import Digest, State
+from simulations.checks.failures import Failure
 from simulations.engine.disks import folder_digest
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import FLEET_MS, FOLDERS, LAST_FILE
@@ -112,11 +113,16 @@ class Trainers:
         oracle = self.env.oracle
         for record in oracle.records.values():
             if is_folder(record.name) and record.state is State.LIVE and record.digest not in self.complete:
-                oracle.violation(f"an incomplete checkpoint was recorded as {called(record.name)}")
+                oracle.violation(
+                    f"an incomplete checkpoint was recorded as {called(record.name)}", Failure.WRONG_CONTENT
+                )
         for node in self.clients.nodes.values():
             for path, file in node.store.below(FOLDERS).items():
                 if is_folder_path(path) != (file.digest in self.complete):
-                    oracle.violation(f"{node.name} stores a directory artifact as a file, or the reverse: {path}")
+                    oracle.violation(
+                        f"{node.name} stores a directory artifact as a file, or the reverse: {path}",
+                        Failure.WRONG_CONTENT,
+                    )
 
     def unconverged(self) -> list[str]:
         """Describe the complete directories that are no artifacts yet. A refused one waits for the next scan."""

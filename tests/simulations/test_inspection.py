@@ -11,6 +11,8 @@ from protocol.messages import Lacking
 from protocol.swim.claims import Claim, Standing
 from protocol.transfers.inbound import INCOMING_MAX
 from protocol.values import Batch, Holding, Record, Rows
+from simulations.checks.failures import Failure
+from simulations.checks.oracle import VIOLATIONS_MAX
 from simulations.fakes.node import SimNode
 from simulations.scenarios import build
 from simulations.workloads.fleets import generate_fleet
@@ -103,6 +105,23 @@ def test_endless_traffic_is_reported_even_if_nodes_keep_writing_rows(world: Worl
     send()
     world.settle()
     assert ["an idle node sends" in violation for violation in found(world)] == [True]
+
+
+@pytest.mark.parametrize("lacks_copies", [False, True])
+def test_lasting_waste_does_not_hide_missing_copies(world: World, monkeypatch, lacks_copies) -> None:
+    world.options = replace(world.options, heal_ms_max=10_000)
+    monkeypatch.setattr(world.verdict, "_abandoned_uploads", lambda node: ["an upload is left"])
+    monkeypatch.setattr(world.verdict, "_few_copies", lambda: ["a copy is missing"] * lacks_copies)
+    world.settle()
+    assert list(world.oracle.failures) == [Failure.WASTE] + [Failure.NO_COPIES] * lacks_copies
+    assert "an upload is left" in world.oracle.violations[0]
+
+
+def test_a_flood_of_waste_does_not_hide_a_later_violation(world: World) -> None:
+    for number in range(VIOLATIONS_MAX):
+        world.oracle.violation(f"offer {number} is needless", Failure.WASTE)
+    world.oracle.violation("a rule without a class is broken")
+    assert [failure.blocks for failure in world.oracle.failures] == [False, True]
 
 
 def test_runs_request_missing_rows_so_the_check_is_not_vacuous() -> None:
