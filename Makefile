@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo test test-fast test-system test-rollout test-seeds release-check nightly requirements lint lint-deploy \
 	types bundle bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch \
-	bench-race bench-run bench-live bench-bootstrap test-bundle clean
+	bench-race bench-run bench-live bench-bootstrap test-bundle mutants coverage clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -97,11 +97,19 @@ test-rollout: $(SYSTEM) ## install three nodes with Ansible, in namespaces with 
 test-seeds: $(DEV) ## simulate 100 new seeds, derived from the commit
 	$(BIN)/python tests/tools/seeds.py --of-commit --count 100
 
-release-check: $(DEV) ## the checks that are too long for CI (root, hours); run it again to continue; STEPS="seeds mutants" selects
+release-check: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the steps that this version has not passed (root, 90 minutes); STEPS="seeds kills" selects
 	$(BIN)/python -m tests.tools.release_check $(STEPS)
 
-nightly: $(DEV) ## shrink failing seeds, and simulate clusters of 1,000 and 10,000 nodes
-	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/tools/nightly.py"
+nightly: $(SYSTEM) $(TRAINERS) $(PROGRAMS) test-bundle ## the long checks, oldest first (root); MINUTES=60 TEST_LENGTH=0.1 CHECKS="conda e2e/" run less
+	$(BIN)/python -m tests.tools.nightly $(addprefix --minutes ,$(MINUTES)) $(CHECKS)
+
+mutants: $(SYSTEM) $(TRAINERS) ## check that the tests catch deliberate bugs (root); OF="reader verifier collector" selects
+	$(BIN)/python tests/mutants/run.py --of $(OF)
+
+coverage: $(SYSTEM) $(TRAINERS) test-bundle ## list the functions that no test runs (root); TESTS=tests/e2e selects
+	rm -rf build/coverage
+	-$(BIN)/python -m tests.tools.uncovered $(PYTEST) -n $(WORKERS) $(TESTS)
+	$(BIN)/python -m tests.tools.uncovered
 
 requirements: | $(BIN)/pip ## pin the newest versions of all dependencies in requirements-dev.txt
 	rm -rf build/pins && $(PYTHON) -m venv build/pins

@@ -3,6 +3,8 @@
 import gc
 import os
 import signal
+import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,6 @@ from tests import tiers
 from tests.support import agents, forkserver, released, temp_disk
 from tests.support.paths import ROOT
 from tests.support.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
-from tests.tools.progress import Progress, ResumedTests
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -58,12 +59,20 @@ def monkeypatch(tmp_path, monkeypatch):
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=tiers.TIERS, help="run the tests of one tier, except those with a deadline")
     parser.addoption("--deadlines", action="store_true", help="run the tier's tests with a deadline instead")
-    parser.addoption("--resume", action="store_true", help="leave out the tests that have passed on this code")
+    parser.addoption("--step", choices=[*tiers.RELEASE_STEPS, tiers.NO_STEP], help="run one step of the long tier")
+
+
+class EarlyFailures:
+    """Prints each failure at once, because the summary of a long run comes much later, or never if it is stopped."""
+
+    def pytest_runtest_logreport(self, report):
+        if report.failed:
+            print(f"\nFAILED {report.nodeid}\n{report.longreprtext}", file=sys.__stdout__, flush=True)
 
 
 def pytest_configure(config):
-    if config.option.resume:
-        config.pluginmanager.register(ResumedTests(Progress(ROOT), is_worker=hasattr(config, "workerinput")))
+    if config.option.tier == "long" and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(EarlyFailures())
 
 
 def selects_soak(config) -> bool:
@@ -71,7 +80,7 @@ def selects_soak(config) -> bool:
 
 
 def pytest_sessionstart(session):
-    needs_disk = session.config.option.tier in ("system", "release") or selects_soak(session.config)
+    needs_disk = session.config.option.tier in ("system", "long") or selects_soak(session.config)
     if needs_disk and (shortage := temp_disk.shortage()):
         raise pytest.UsageError(shortage)
 
@@ -82,6 +91,7 @@ def pytest_terminal_summary(terminalreporter, exitstatus):
         terminalreporter.write_line(f"A possible cause of the failures: {shortage}", red=True)
 
 
+@cache
 def name_below_tests(path: Path) -> str:
     return os.path.relpath(path, ROOT / "tests")
 
@@ -103,6 +113,8 @@ def is_selected(item, config) -> bool:
     file = name_below_tests(item.path)
     if tiers.is_listed(tiers.DEADLINE_TESTS, file, item.name) != config.option.deadlines:
         return False
+    if config.option.step not in (None, tiers.step_of(file, item.name)):
+        return False
     return tiers.tier_of(file, item.name, markers) == config.option.tier
 
 
@@ -120,7 +132,7 @@ def pytest_collection_finish():
 def pytest_runtest_makereport(item):
     """Turn a skip into a failure where every test must run, and add the agents' logs to a failure."""
     report = yield
-    if report.skipped and (item.config.option.tier in ("quick", "release") or os.environ.get("CI")):
+    if report.skipped and (item.config.option.tier in ("quick", "long") or os.environ.get("CI")):
         report.outcome, report.longrepr = "failed", f"this test must not be skipped here: {report.longrepr[-1]}"
     if report.failed:
         report.sections += [(str(fleet.folder), agents.logged_problems(fleet)) for fleet in agents.CLUSTERS]

@@ -9,6 +9,7 @@ import pytest
 
 from tests.blackbox import mistakes, sole_holder, training
 from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
+from tests.support.lengths import sampled
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
 SOAK_ROUNDS = 20
@@ -26,7 +27,7 @@ def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_da
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", sampled(range(1, 6)))
 def test_random_faults_lose_no_acknowledged_data(seed: int) -> None:
     outcome = run(seed, random_plan(seed, SOAK_ROUNDS))
     assert not outcome.violations, str(outcome)
@@ -41,7 +42,7 @@ def test_the_best_checkpoint_survives_each_mistake_of_a_trainer() -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", sampled(range(1, 6)))
 def test_the_best_checkpoint_survives_random_mistakes(seed: int) -> None:
     outcome = training.run(training.random_plan(seed, SOAK_MISTAKES))
     assert not outcome.violations, str(outcome)
@@ -54,7 +55,7 @@ def test_a_sole_holder_deletes_nothing_after_its_disks_were_away_or_damaged(tmp_
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", sampled(range(1, 4)))
 def test_a_sole_holder_deletes_nothing_after_all_faults_of_its_disks_and_clock(tmp_path: Path, seed: int) -> None:
     faults = Random(seed).sample(sole_holder.LATER_FAULTS, len(sole_holder.LATER_FAULTS))
     sole_holder.run(tmp_path, [sole_holder.swap_root, *faults])

@@ -5,12 +5,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.checkpoint_kills import run_kills
+from tests.support.lengths import scaled
 
 
 @pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(7200)
 def test_a_thousand_kills_lose_no_checkpoint_and_publish_no_partial_one(tmp_path: Path) -> None:
-    broken, counts = run_kills(tmp_path, kills=1000, seed=1)
+    broken, counts = run_kills(tmp_path, kills=scaled(1000), seed=1)
     assert broken == []
     assert [what for what, count in counts.items() if not count] == []

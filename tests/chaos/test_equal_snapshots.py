@@ -21,6 +21,7 @@ from node.restore import restore
 from storage.blobstore.leases import OpenState, writer_of
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.file_writers import Writers
+from tests.support.lengths import scaled
 from tests.support.mapped_files import Mapping
 
 PROJECT = Path(__file__).parents[2]
@@ -51,7 +52,7 @@ def test_a_restore_equals_the_source_whenever_the_node_is_safe() -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("number", range(4))
+@pytest.mark.parametrize("number", range(scaled(4)))
 def test_a_restore_equals_the_source_with_new_seeds(number: int) -> None:
     _run_enclosed(seed=Random().randrange(1 << 30) + number, rounds=20)
 

@@ -15,6 +15,7 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore
 from tests.support.agents import running
+from tests.support.lengths import sampled
 from tests.support.pods import Pod, public_directory
 from tests.support.rented import Machine, token_of
 from tests.tools.built_bundle import built_bundle
@@ -27,6 +28,7 @@ SITUATIONS = [
     *((end, disk) for end in EXIT_CODES for disk in ("another disk", "same disk")),
 ]
 SEEDS_IN_CI = len(SITUATIONS)
+LONG_SEEDS = sampled(range(SEEDS_IN_CI, MIXED_SEEDS.stop))
 QUOTA_BYTES = 2_000_000  # a program writes up to 700 kB
 
 
@@ -77,7 +79,7 @@ def without_sidecars(names):
 
 @pytest.mark.parametrize(
     "seed",
-    [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.soak) for seed in range(MIXED_SEEDS.stop)],
+    [*range(SEEDS_IN_CI), *(pytest.param(seed, marks=pytest.mark.soak) for seed in LONG_SEEDS)],
 )
 @pytest.mark.parametrize("host", ["usual", pytest.param("pod", marks=[pytest.mark.soak, pytest.mark.root])])
 def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new_machine, tmp_path, seed):

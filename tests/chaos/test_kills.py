@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.kills import run
+from tests.support.lengths import scaled
 from tests.support.promises import Promises
 from tests.support.tallies import AIMS, AMID_DIRECT
 
@@ -30,7 +31,7 @@ def test_a_dozen_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_two_hundred_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
-    held_promises(200, 1, tmp_path)
+    held_promises(scaled(200, least=12), 1, tmp_path)
 
 
 def test_the_oracle_lists_the_versions_that_may_be_current() -> None:

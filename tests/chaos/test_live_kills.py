@@ -1,8 +1,8 @@
 """Kills writers, their agent and the holders at random, and checks every database that can be restored.
 
 Each must pass `integrity_check` and equal its source at a commit that is no older than the last acknowledged one. The
-oracle is a file in which each writer notes the fingerprint of every state before it commits. `LIVE_KILLS` and
-`LIVE_SEED` change the soak tests.
+oracle is a file in which each writer notes the fingerprint of every state before it commits.
+`LIVE_SEED` changes the soak tests.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from node.workflows.get.download import fetch
 from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.lengths import scaled
 from tests.support.random_writer import MODES, WrittenDatabase
 
-KILLS, SEED = int(os.environ.get("LIVE_KILLS", "1000")), int(os.environ.get("LIVE_SEED", "1"))
+KILLS, SEED = scaled(1000), int(os.environ.get("LIVE_SEED", "1"))
 KINDS = {"kinds": {"kept": {"paths": ["games/kept.db"], "namespace": "node", "keep_wal": True}}}
 STYLES = {**MODES, "kept": "WAL"}  # "reopened" reconnects without `keep_wal`, and "kept" with it
 

@@ -1,6 +1,6 @@
 """Pauses the lock-free reader at random system calls and kills the writer, and checks every snapshot.
 
-The pauses widen races that otherwise need an overloaded machine. `LIVE_SNAPSHOTS` changes the length of the soak tests.
+The pauses widen races that otherwise need an overloaded machine.
 """
 
 import os
@@ -17,11 +17,12 @@ import pytest
 
 from node.ingest.pages import Outcome
 from node.ingest.sqlite.source import DatabaseSource
+from tests.support.lengths import scaled
 from tests.support.live_files import Replicator
 from tests.support.random_writer import MODES, WrittenDatabase
 from tests.support.snapshots import Watched
 
-SNAPSHOTS = int(os.environ.get("LIVE_SNAPSHOTS", "2000"))
+SNAPSHOTS = scaled(2000)
 LENGTHS = pytest.mark.parametrize(
     "snapshots",
     [5, pytest.param(SNAPSHOTS, marks=[pytest.mark.soak, pytest.mark.timeout(7_200)])],

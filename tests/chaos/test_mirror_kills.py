@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from tests.support.agents import GENEROUS_SECONDS, process_id, running
+from tests.support.lengths import scaled
 from tests.support.mirrors import live, until_equal, workspace, write
 
 SIZES = {f"d{number % 3}/f{number}": 400_000 if number < 2 else 8 * number for number in range(20)}
@@ -53,7 +54,9 @@ class WriterAndReader:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("kills", [10, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
+@pytest.mark.parametrize(
+    "kills", [10, pytest.param(scaled(1000), id="long", marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
+)
 def test_no_file_is_partly_written_or_rolled_back_and_all_edits_arrive(tmp_path: Path, kills: int) -> None:
     here, random, killed = write(tmp_path, {path: content(path, 0) for path in SIZES}), Random(2), Counter()
     with running({"near": {}, "far": {}}) as fleet, ExitStack() as stack, ThreadPoolExecutor(2) as threads:

@@ -19,6 +19,7 @@ from tests.blackbox.attempts import Attempt
 from tests.blackbox.oracle import KEEP
 from tests.blackbox.run_history import EXTRA_MAX
 from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
 RUN = "long"
@@ -137,7 +138,9 @@ def test_disk_use_is_bounded_after_fifteen_saves_and_five_attempts(tmp_path: Pat
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_disk_use_is_flat_over_a_thousand_saves_and_fifty_attempts(tmp_path: Path) -> None:
-    _, full, *_, last = train(tmp_path, stages=5, attempts_per_stage=10, saves=20)
+    _, full, *_, last = train(
+        tmp_path, stages=5, attempts_per_stage=len(ENDINGS) * scaled(2), saves=scaled(20, least=4)
+    )
     assert last.snapshot_rows <= 1.5 * full.snapshot_rows
     assert last.other_rows <= full.other_rows + 30 * ROWS_PER_ATTEMPT_MAX
     assert last.metadata_bytes <= 1.5 * full.metadata_bytes

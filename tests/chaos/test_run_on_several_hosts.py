@@ -1,6 +1,6 @@
 """Unmodified trainers under torchrun lose hosts with their disks at random moments, and continue on new nodes.
 
-In the soak test, `DESTRUCTIONS=N` sets the total over all cases and `SEED=N` the moments. Run it with `-s`.
+In the soak test, `SEED=N` sets the moments. Run it with `-s`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet, free_ports
 from node.run import EXIT_PREEMPTED
 from tests.support.agents import running
+from tests.support.lengths import scaled
 from tests.support.rented import KEEPERS, SCRIPTS, SECONDS_MAX, TRAINER_PYTHON, Machine, token_of
 
 pytestmark = pytest.mark.processes
@@ -164,5 +165,5 @@ def test_a_job_that_loses_a_host_mid_save_ends_with_the_weights_of_an_uninterrup
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize(("variant", "hosts", "percent"), CASES, ids=[f"{case[0]}-on-{case[1]}" for case in CASES])
 def test_a_hundred_destructions(tmp_path: Path, variant: str, hosts: int, percent: int) -> None:
-    count = max(1, round(percent * int(os.environ.get("DESTRUCTIONS", "100")) / 100))
+    count = scaled(percent)
     survive(tmp_path, variant, hosts, count, int(os.environ.get("SEED", "1")))

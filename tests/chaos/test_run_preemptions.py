@@ -1,11 +1,10 @@
 """Unmodified trainers under `spore run` are preempted, lose their disk, and continue on a newly joined node.
 
-`PREEMPTIONS=N` sets the total of the soak test. Run it with `-s` to see the counts.
+Run the soak test with `-s` to see the counts.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import time
@@ -21,6 +20,7 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from node.run import EXIT_PREEMPTED
 from tests.support.agents import running
+from tests.support.lengths import scaled
 from tests.support.rented import KEEPERS, SCRIPTS, TRAINER_PYTHON, Machine, token_of
 
 pytestmark = pytest.mark.processes
@@ -122,5 +122,5 @@ def test_a_preempted_trainer_ends_with_the_weights_of_an_uninterrupted_one(
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize("script", SHARES)
 def test_a_hundred_preemptions(fleet: LocalFleet, tmp_path: Path, script: str) -> None:
-    count = max(1, round(SHARES[script] * int(os.environ.get("PREEMPTIONS", "100"))))
+    count = scaled(round(100 * SHARES[script]))
     survive(fleet, tmp_path / "soak", script, list(islice(cycle((5, 0, 30)), count)))

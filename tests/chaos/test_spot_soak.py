@@ -11,6 +11,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.final_flushes import DEPARTING, contents, end, hosts, put_all, troubled
+from tests.support.lengths import scaled
 from tests.support.preempted_machines import ended
 from tests.support.vanishing import lived
 
@@ -29,7 +30,7 @@ def test_final_flushes_save_everything_that_fits_and_report_exactly_the_rest(
     budget_seconds: int, runs: int, uplink_mbps: float
 ) -> None:
     with running(hosts(uplink_mbps), KINDS, flush_seconds=budget_seconds) as fleet:
-        for seed in range(runs):
+        for seed in range(scaled(runs)):
             share = SHARES[seed % 4] if runs > 3 else SHARES[seed + 1]
             trouble = TROUBLES[seed % len(TROUBLES)] if runs > 3 else ""
             flushed(fleet, budget_seconds, int(share * budget_seconds * uplink_mbps * 1e6), seed, share, trouble)
@@ -87,14 +88,14 @@ def test_artifacts_with_two_receipts_survive_the_kill_of_their_node() -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_two_hundred_nodes_are_killed_permanently() -> None:
-    killed(200, spare_seconds=1.0)
+    killed(scaled(200), spare_seconds=1.0)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_destroying_two_hundred_machines_that_were_reported_safe_loses_nothing() -> None:
     with running() as fleet:
-        answers = [ended(fleet, f"spot-{number}", Random(number), 3.0) for number in range(200)]
+        answers = [ended(fleet, f"spot-{number}", Random(number), 3.0) for number in range(scaled(200))]
     safe = sum(safe for safe, _ in answers)
     print(f"{safe} of {len(answers)} were called safe")
     assert safe > len(answers) / 2

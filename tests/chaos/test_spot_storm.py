@@ -10,6 +10,7 @@ from simulations.checks.further_failures import Copies
 from simulations.checks.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
 from tests.simulations.test_what_if import fleet_of, what_if
+from tests.support.lengths import sampled
 
 RESTORED_MS_MAX = 180_000  # from the last preemption until every artifact is fully replicated again
 
@@ -70,13 +71,13 @@ def test_additional_failures_of_persistent_machines_are_reported_with_their_poss
 
 @pytest.mark.soak
 @pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("seed", range(1, 501))
+@pytest.mark.parametrize("seed", sampled(range(1, 501)))
 def test_storms_over_a_hundred_nodes(seed: int) -> None:
     assert storm(seed, 60 + seed % 41) <= RESTORED_MS_MAX
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", sampled(range(1, 6)))
 def test_storms_over_a_thousand_nodes(seed: int) -> None:
     assert storm(seed, 1_000) <= RESTORED_MS_MAX

@@ -22,6 +22,7 @@ from node.demo.local_fleet import LocalFleet
 from node.objectstore.s3 import LABEL_SIZES
 from tests.support.buckets import Store, s3_store
 from tests.support.gates import Asked
+from tests.support.lengths import scaled
 from tests.support.minio import minio
 from tests.support.s3_servers import real_store
 from tests.support.transfers import MIB, Command, contents_of, fill, fleet_for, some_files, workers_of
@@ -167,12 +168,11 @@ def test_everything_arrives_intact_after_four_kills(tmp_path: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_everything_arrives_intact_after_two_hundred_kills(tmp_path: Path) -> None:
-    storm(tmp_path, kills=200, seed=2)
+    storm(tmp_path, kills=scaled(200, least=4), seed=2)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("server", ["ceph", "garage"])
 def test_everything_arrives_intact_on_a_real_store(tmp_path: Path, server: str) -> None:
-    """The variable KILLS sets the number of kills."""
-    storm(tmp_path, kills=int(os.environ.get("KILLS", "48")), seed=3, server=server)
+    storm(tmp_path, kills=scaled(48, least=4), seed=3, server=server)

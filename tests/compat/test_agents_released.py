@@ -31,6 +31,7 @@ from tests.support.checkpoints import COMPLETE
 from tests.support.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.released import (
+    BEFORE_CATALOG,
     BEFORE_HOLDS,
     WITH_DIRECTORIES,
     keep_released,
@@ -63,7 +64,9 @@ def runs(fleet: LocalFleet, node: str) -> Path:
     return Path(os.readlink(f"/proc/{process.pid}/cwd"))
 
 
-@pytest.mark.parametrize("commit", [COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS], ids=lambda commit: commit[:7])
+@pytest.mark.parametrize(
+    "commit", [COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG], ids=lambda commit: commit[:7]
+)
 def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(commit: str, tmp_path: Path) -> None:
     """Each half replicates what the other accepts, and each version can use the data directory that the other left."""
     released_code = unpacked(tmp_path / "released", commit=commit)

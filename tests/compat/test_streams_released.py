@@ -21,7 +21,9 @@ from tests.support.trees import contents
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.parametrize("commit", [released.WITH_STREAMS, released.BEFORE_HOLDS], ids=lambda commit: commit[:7])
+@pytest.mark.parametrize(
+    "commit", [released.WITH_STREAMS, released.BEFORE_HOLDS, released.BEFORE_CATALOG], ids=lambda commit: commit[:7]
+)
 def test_streams_reach_an_upgraded_node_and_open_on_a_holder_that_is_upgraded_after_a_kill(
     commit: str, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""The README keeps the example that the release check types, and the manual names only make targets that exist."""
+"""The README keeps the example that `make nightly` types, and the manual names only make targets that exist."""
 
 import re
 

@@ -16,6 +16,7 @@ from node.demo.game import SCHEMA, SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, running
 from tests.support.databases import writing
+from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
 PATH, NAME = "games/live.db", "game/a/games/live.db"
@@ -109,7 +110,7 @@ def test_every_version_of_a_live_database_arrives_intact(tmp_path: Path) -> None
 @pytest.mark.soak
 @pytest.mark.timeout(3_600)
 def test_fifty_versions_of_a_live_database_arrive_intact(tmp_path: Path) -> None:
-    check(collect(50, tmp_path))
+    check(collect(scaled(50), tmp_path))
 
 
 def test_a_study_database_in_another_kinds_directory_is_replicated_intact_and_not_modified(tmp_path: Path) -> None:

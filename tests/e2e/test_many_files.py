@@ -23,6 +23,7 @@ from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, lines, running, started
 from tests.support.folders import read_folder, write_folder
 from tests.support.guests import enrol, scope_of
+from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
 PATH = "checkpoints/set"  # watched, so a replica that the scanner did not recognize would be ingested
@@ -225,7 +226,7 @@ def test_a_guest_reads_a_snapshot_and_a_root_that_becomes_shared_gets_archives(t
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("kept", [1, 4])
 def test_acknowledged_snapshots_survive_kills_at_random_moments(tmp_path: Path, kept: int) -> None:
-    rounds, seed = int(os.environ.get("DIRECTORY_KILLS", "60")), int(os.environ.get("SEED", "1"))
+    rounds, seed = scaled(60), int(os.environ.get("SEED", "1"))
     chance, source = random.Random(seed + kept), write_folder(tmp_path / "set", FILES)
     states: list[str] = []  # the archive's hash at each attempt
     acknowledged: dict[int, str] = {}  # digests, by attempt

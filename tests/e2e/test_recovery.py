@@ -22,6 +22,7 @@ from tests.support.agents import GENEROUS_SECONDS, durable, running, written
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.command_line import spore, until
 from tests.support.layouts import LAYOUTS
+from tests.support.lengths import sampled
 from tests.support.rented import Machine
 from tests.support.trees import contents, files_of, flip, safetensors, write
 
@@ -327,7 +328,7 @@ def surviving(source, damaged, expected):
     return {path for path, wanted in expected.items() if any(wanted in content for content in left)}
 
 
-SEEDS = [(*range(7), 134), pytest.param(range(8, 150), marks=pytest.mark.soak)]
+SEEDS = [(*range(7), 134), pytest.param(sampled(range(8, 150)), marks=pytest.mark.soak)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=["few", "many"])

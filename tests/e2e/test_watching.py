@@ -21,6 +21,7 @@ from node.restore import Restored, restore
 from protocol.errors import Code
 from protocol.replication.withdrawals import HEARD_MS
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started
+from tests.support.lengths import scaled
 from tests.support.trees import contents, save_checkpoint, write
 
 pytestmark = pytest.mark.system
@@ -145,7 +146,9 @@ def manifest_rows(fleet: LocalFleet, node: str, tables: tuple[str, ...] = LIVE_R
         return sum(manifest.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables)
 
 
-@pytest.mark.parametrize("saves", [40, pytest.param(1_000, marks=[pytest.mark.soak, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "saves", [40, pytest.param(scaled(1_000, least=40), id="long", marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
+)
 def test_disk_use_and_manifests_stay_flat(tmp_path: Path, saves: int) -> None:
     """The trainer keeps its last two checkpoints and its best one, which is the first."""
     top, size = tmp_path / "run", 200_000

@@ -133,6 +133,7 @@ ALLOWED_IMPORTS: dict[str, str] = {
 }
 
 
+@cache
 def sources(package: str = "") -> list[Path]:
     folders = [package] if package else list(PACKAGES)
     return sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))
@@ -143,6 +144,14 @@ def tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path))
 
 
+@cache
+def nodes(top: ast.AST) -> list[ast.AST]:
+    if isinstance(top, ast.Module):
+        return [node for part in top.body for node in nodes(part)]
+    return list(ast.walk(top))
+
+
+@cache
 def place(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
@@ -151,7 +160,7 @@ def place(path: Path) -> str:
 def imports(path: Path) -> list[tuple[str, int]]:
     """Return every module that a file imports, at any depth, with the line number."""
     found = []
-    for node in ast.walk(tree(path)):
+    for node in nodes(tree(path)):
         if isinstance(node, ast.Import):
             found += [(alias.name, node.lineno) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -178,7 +187,6 @@ def layer(path: str) -> set[str]:
     return BELOW["node/cli"] if path.startswith("node/cli/") else BELOW[path.partition("/")[0]]
 
 
-@pytest.mark.system
 def test_packages_import_only_from_lower_layers() -> None:
     upwards = [
         f"{path}:{line} imports {name}"
@@ -229,12 +237,17 @@ def name_of(path: str) -> str:
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
+@cache
+def module_names() -> set[str]:
+    return {name_of(each) for each in modules()}
+
+
 def imported(path: Path, types: bool) -> set[str]:
     """Return the project modules that a module imports. With `types`, include imports used only for annotations."""
     body = [node for node in tree(path).body if types or not isinstance(node, ast.If)]
-    froms = [node for part in body for node in ast.walk(part) if isinstance(node, ast.ImportFrom) and node.module]
+    froms = [node for part in body for node in nodes(part) if isinstance(node, ast.ImportFrom) and node.module]
     names = {f"{node.module}.{alias.name}" for node in froms for alias in node.names}
-    known = {name_of(each) for each in modules()}
+    known = module_names()
     return {name if name in known else name.rpartition(".")[0] for name in names} & known - {name_of(place(path))}
 
 
@@ -280,7 +293,7 @@ def attributes_by_statement() -> list[tuple[str, set[str]]]:
         body = tree(ROOT / path).body
         methods = [node for part in body if isinstance(part, ast.ClassDef) for node in part.body]
         for part in (*methods, *(part for part in body if not isinstance(part, ast.ClassDef))):
-            used = [node for node in ast.walk(part) if isinstance(node, ast.Attribute)]
+            used = [node for node in nodes(part) if isinstance(node, ast.Attribute)]
             found.append((path, {node.attr for node in used} | {f"os.{node.attr}" for node in used if _is_of_os(node)}))
     return found
 
@@ -363,12 +376,12 @@ def test_randomness_is_passed_into_the_core() -> None:
         module = tree(ROOT / path)
         imported = [
             alias.name
-            for node in ast.walk(module)
+            for node in nodes(module)
             if isinstance(node, ast.ImportFrom) and node.module == "random"
             for alias in node.names
         ]
         assert set(imported) <= {"Random"}, path
-        whole = [alias.name for node in ast.walk(module) if isinstance(node, ast.Import) for alias in node.names]
+        whole = [alias.name for node in nodes(module) if isinstance(node, ast.Import) for alias in node.names]
         assert "random" not in whole, path
         assert "Random" not in called(module), path
 
@@ -380,9 +393,9 @@ def test_the_core_calls_nothing_nondeterministic() -> None:
 
 def called(module: ast.Module) -> set[str]:
     """Return the functions that a module calls by name. A `__hash__` method only serves dictionaries and sets."""
-    methods = [node for node in ast.walk(module) if isinstance(node, ast.FunctionDef) and node.name == "__hash__"]
+    methods = [node for node in nodes(module) if isinstance(node, ast.FunctionDef) and node.name == "__hash__"]
     exempt = {node for method in methods for node in ast.walk(method)}
-    calls = [node for node in ast.walk(module) if isinstance(node, ast.Call) and node not in exempt]
+    calls = [node for node in nodes(module) if isinstance(node, ast.Call) and node not in exempt]
     return {call.func.id for call in calls if isinstance(call.func, ast.Name)}
 
 
@@ -399,7 +412,7 @@ class SetOrder(ast.NodeVisitor):
 
     def __init__(self, module: ast.Module) -> None:
         self.found: list[int] = []
-        self.names = {name for node in ast.walk(module) for name in self._named_sets(node)}
+        self.names = {name for node in nodes(module) for name in self._named_sets(node)}
         self.visit(module)
 
     def _named_sets(self, node: ast.AST) -> list[str]:
@@ -539,7 +552,7 @@ def test_a_function_fits_on_a_screen() -> None:
     long = [
         f"{path}:{node.lineno} {node.name}"
         for path in code
-        for node in ast.walk(tree(ROOT / path))
+        for node in nodes(tree(ROOT / path))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and (node.end_lineno or 0) - node.lineno >= FUNCTION_LINES_MAX
     ]
@@ -559,6 +572,7 @@ def test_no_module_has_a_catch_all_name() -> None:
     assert [path for path in modules() if re.search(r"(utils?|helpers?|misc|mgr|manager|common)\.py$", path)] == []
 
 
+@cache
 def shipped() -> list[str]:
     """Return every file of the repository except binaries and tool output."""
     kinds = ("*.py", "*.md", "*.toml", "*.yaml", "*.yml", "*.sh", "Makefile", ".ci/run")
@@ -583,7 +597,7 @@ def test_no_file_contains_details_of_a_development_machine() -> None:
 
 
 def test_every_module_mentioned_in_a_text_exists() -> None:
-    there = {path.name for path in [*ROOT.glob("*/**/*.py")]}
+    there = {Path(path).name for path in shipped()}
     named = {
         f"{path}: {name}"
         for path in modules()

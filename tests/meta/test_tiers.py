@@ -13,7 +13,7 @@ def source_of(file: str) -> str:
     return (ROOT / "tests" / file).read_text()
 
 
-@pytest.mark.parametrize("table", [tiers.DEADLINE_TESTS, tiers.RELEASE_TESTS], ids=["deadlines", "release"])
+@pytest.mark.parametrize("table", [tiers.DEADLINE_TESTS, tiers.SLOW_TESTS, *tiers.RELEASE_STEPS.values()])
 def test_every_listed_test_exists(table: tiers.Table) -> None:
     for file, patterns in table.items():
         functions = re.findall(r"def (test_\w+)\(", source_of(file))
@@ -23,7 +23,7 @@ def test_every_listed_test_exists(table: tiers.Table) -> None:
 
 def runs_in_ci(file: str, function: str) -> bool:
     is_soak = re.search(rf"@pytest\.mark\.soak\n(@.*\n)*def {function}\(", source_of(file))
-    return not is_soak and not tiers.is_listed(tiers.RELEASE_TESTS, file, function)
+    return not is_soak and not tiers.is_listed(tiers.SLOW_TESTS, file, function)
 
 
 def test_every_guarantee_has_a_test_in_ci() -> None:

@@ -1,12 +1,12 @@
 """Apply each mutant to a copy of the code and check that a test or the simulator catches it.
 
-    python tests/mutants/run.py [--workers N] [WORDS…]
+    python tests/mutants/run.py [--workers N] [WORDS…] [--of MODULE…]
 
-WORDS select the mutants whose heading, name and command together contain all of them.
+WORDS select the mutants whose heading, name and command together contain all of them. MODULE is a file in this
+directory, without its suffix.
 
 Every command must also pass on the unmodified code. Exits with 1 if a mutant survives. The simulator must report a
-violation in two seeds, because a single one may be chance. Results are recorded in build/release-check/, so the same
-command continues where it was stopped.
+violation in two seeds, because a single one may be chance.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from mutant import Mutant
 
-from tests.tools.progress import Progress
+from tests.support.lengths import sampled
 
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = (
@@ -65,9 +65,9 @@ for seed in range(1, {SEEDS_MAX} + 1):
 """
 
 
-def all_mutants() -> list[Mutant]:
+def all_mutants(module: str = "*") -> list[Mutant]:
     found: list[Mutant] = []
-    for path in sorted(Path(__file__).parent.glob("*.py")):
+    for path in sorted(Path(__file__).parent.glob(f"{module}.py")):
         if path.name == "run.py":
             continue
         for name, value in vars(importlib.import_module(path.stem)).items():
@@ -145,26 +145,17 @@ def run_baseline(line: str) -> str:
         return caught_by(line, tree, noticed=1)
 
 
-def entry_of(progress: Progress, description: str, command: str) -> str:
-    """Return the entry for a result that holds until a test file of `command` changes."""
-    return progress.entry(description, *re.findall(r"tests/\S+?\.py", command))
-
-
-def check_command(command: str, mutants: list[Mutant], progress: Progress) -> int:
+def check_command(command: str, mutants: list[Mutant]) -> int:
     """Run `command` on the unmodified code, then on each mutant. Returns how many of them were not caught."""
-    baseline = entry_of(progress, f"baseline {command}", command)
-    if baseline not in progress.passed:
-        if failure := run_baseline(command):
-            print(f"FAILED on the unmodified code: {command}\n{'':17}{failure}", flush=True)
-            return len(mutants)
-        progress.record(baseline)
+    if failure := run_baseline(command):
+        print(f"FAILED on the unmodified code: {command}\n{'':17}{failure}", flush=True)
+        return len(mutants)
     survivors = 0
     for mutant in mutants:
         started = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="mutant-") as folder:
             failure = apply_and_run(mutant, Path(folder).resolve())
         if failure:
-            progress.record(entry_of(progress, repr(mutant), command))
             verdict = f"caught in {time.monotonic() - started:3.0f} s"
         else:
             survivors += 1
@@ -178,16 +169,15 @@ def is_selected(mutant: Mutant, words: list[str]) -> bool:
     return all(word.lower() in description for word in words)
 
 
-def main(words: list[str], workers: int) -> int:
-    progress = Progress(ROOT)
-    chosen = [mutant for mutant in all_mutants() if is_selected(mutant, words)]
+def main(words: list[str], modules: list[str], workers: int) -> int:
+    chosen = [mutant for module in modules for mutant in all_mutants(module) if is_selected(mutant, words)]
+    chosen = sampled(chosen)
     pending: dict[str, list[Mutant]] = {}  # by command
     for mutant in chosen:
-        if entry_of(progress, repr(mutant), mutant.command) not in progress.passed:
-            pending.setdefault(mutant.command, []).append(mutant)
+        pending.setdefault(mutant.command, []).append(mutant)
     pool = ThreadPoolExecutor(workers)
     try:
-        checks = [pool.submit(check_command, command, mutants, progress) for command, mutants in pending.items()]
+        checks = [pool.submit(check_command, command, mutants) for command, mutants in pending.items()]
         survivors = sum(check.result() for check in as_completed(checks))
     finally:
         pool.shutdown(cancel_futures=True)
@@ -198,6 +188,7 @@ def main(words: list[str], workers: int) -> int:
 if __name__ == "__main__":
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("words", nargs="*")
+    options.add_argument("--of", nargs="*", choices=sorted(path.stem for path in Path(__file__).parent.glob("*.py")))
     options.add_argument("--workers", type=int, default=WORKERS)
     arguments = options.parse_args()
-    sys.exit(main(arguments.words, arguments.workers))
+    sys.exit(main(arguments.words, arguments.of or ["*"], arguments.workers))

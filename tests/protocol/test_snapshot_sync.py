@@ -28,6 +28,7 @@ from protocol.wire.fields import WireError
 from storage.manifest import snapshot_pages
 from storage.manifest.rows import holding_row, record_row
 from tests.support.cores import NOW, Bench, digest, fleet, holding, only, place, record, rows_of, sent, store_of
+from tests.support.lengths import sampled
 from tests.support.table_readers import MILLION, AtOnce, bench_on, by_row, by_table, manifest_of, meets
 
 DAY_MS = 86_400_000
@@ -143,7 +144,9 @@ def test_both_methods_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path,
 
 
 @pytest.mark.usefixtures("small_pages")
-@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in range(16, 120))])
+@pytest.mark.parametrize(
+    "seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in sampled(range(16, 120)))]
+)
 def test_both_methods_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int) -> None:
     ends = both_endings(tmp_path, seed, KINDS)
     assert len(ends[0]["records"]) > 40

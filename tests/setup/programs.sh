@@ -1,5 +1,5 @@
 #!/bin/sh
-# programs.sh DIRECTORY: installs the training programs that only `make release-check` runs. They have about 7 GB,
+# programs.sh DIRECTORY: installs the training programs that only the long checks run. They have about 7 GB,
 # because PyPI's torchvision works only with PyPI's build of PyTorch, which includes CUDA.
 set -eu
 "${PYTHON:-python3}" -m venv "$1"

@@ -9,6 +9,7 @@ from simulations.workloads.configurations import Configurations
 from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
 from simulations.world import World, gc_disabled
+from tests.support.lengths import sampled
 
 ISSUERS = ("node-00", "node-01", "node-02")
 HEAL_MS_MAX = 120_000
@@ -91,6 +92,6 @@ def test_concurrent_applies_with_partitions_converge() -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("first", range(0, 1000, 50))
+@pytest.mark.parametrize("first", sampled(range(0, 1000, 50)))
 def test_a_thousand_seeds_of_concurrent_applies_converge(first: int) -> None:
     assert sum(map(concurrent_applies, range(first, first + 50))) > 0

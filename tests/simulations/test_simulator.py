@@ -9,6 +9,7 @@ import pytest
 from node.config import load_fleet
 from simulations import SCENARIOS, Report, run
 from simulations.workloads.script import InvalidCaseError
+from tests.support.lengths import sampled
 from tests.support.paths import ROOT
 
 SEEDS_MAX = 60  # per scenario, until each of its faults has occurred
@@ -66,7 +67,7 @@ def test_no_promise_is_broken_and_every_fault_occurs(scenario: str, seeds: int) 
     [("first-light", 101, 400), ("crash", 101, 200), ("disk-full", 101, 200), ("convergence", 101, 200)],
 )
 def test_many_more_seeds_break_no_promise(scenario: str, first: int, last: int) -> None:
-    for seed in range(first, last + 1):
+    for seed in sampled(range(first, last + 1)):
         assert_kept(run(scenario, seed=seed))
 
 

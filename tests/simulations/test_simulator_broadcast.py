@@ -8,6 +8,7 @@ from simulations import run
 from simulations.scenarios import Case, build_case
 from simulations.workloads.broadcast import Broadcast
 from simulations.world import World
+from tests.support.lengths import sampled
 
 GIGABYTE = 1_000_000_000
 
@@ -50,7 +51,7 @@ def test_a_node_that_never_gets_the_artifact_is_reported() -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
-@pytest.mark.parametrize(("nodes", "seed"), [(30, 1), (60, 2), (200, 3)])
+@pytest.mark.parametrize(("nodes", "seed"), sampled([(30, 1), (60, 2), (200, 3)]))
 def test_a_hundred_gigabytes_reach_a_large_fleet(nodes: int, seed: int) -> None:
     report = run("broadcast", nodes=nodes, seed=seed)
     assert report.violations == (), f"{report.reproduce}: {report.violations}"

@@ -13,6 +13,7 @@ from simulations import run
 from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import LARGE_FLEET, Options
 from simulations.world import World
+from tests.support.lengths import scaled
 
 QUIET = Options(nodes=30, operations=0, busy_ms=8_000, settled=True)
 
@@ -49,7 +50,7 @@ def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("nodes", [250, pytest.param(1_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("nodes", [250, pytest.param(scaled(1_000, least=100), id="long", marks=pytest.mark.soak)])
 def test_a_large_cluster_agrees(nodes: int) -> None:
     report = run("convergence", nodes, seed=1)
     assert report.nodes == nodes > LARGE_FLEET

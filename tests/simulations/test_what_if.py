@@ -24,7 +24,7 @@ from simulations.shrink import rules, shrink
 from tests.support.paths import ROOT
 
 HOSTS = ROOT / "distributed_hosts.yaml"
-SWARM_SEEDS, CHUNK = 30, 5  # `make nightly` runs 2,000
+SWARM_SEEDS, CHUNK = 30, 5  # `make nightly` runs more
 
 
 def fleet_of(*names: str, **routing: Any) -> Fleet:

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import cache
-from pkgutil import walk_packages
+from importlib import import_module
 from typing import IO, Any
 
 from node import cli
@@ -31,8 +31,9 @@ from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]
 REQUEST_BYTES_MAX = 1 << 17
-COMMANDS = [module.name for module in walk_packages(cli.__path__, "node.cli.") if module.name != "node.cli.__main__"]
-PRELOADED = ("node.daemon", "numpy", "rich.progress", *COMMANDS)
+PRELOADED = ("node.daemon", "numpy", "rich.progress")
+# Commands import these on demand, which would cost each child up to a third of a second.
+PRELOADED_PACKAGES = ("node.cli", "node.objectstore", "node.restore", "node.run", "node.watch", "node.workflows")
 
 
 class Forked(subprocess.Popen[bytes]):
@@ -126,6 +127,16 @@ def _monitor(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
     os._exit(0)
 
 
+def _preload() -> None:
+    for name in PRELOADED:
+        import_module(name)
+    for package in PRELOADED_PACKAGES:
+        for path in sorted(ROOT.joinpath(*package.split(".")).rglob("[a-z]*.py")):
+            parts = path.relative_to(ROOT).with_suffix("").parts
+            if "injected" not in parts:  # that code belongs in a trainer
+                import_module(".".join(parts))
+
+
 def _end() -> None:
     """Exit without interpreter cleanup, because unloading a thousand modules takes as long as most commands."""
     sys.stdout.flush()
@@ -137,8 +148,7 @@ if __name__ == "__main__":
     code = 1  # the exit code after an exception
     atexit.register(_end)  # registered first, so it runs last
     with importing_agent():
-        for module in PRELOADED:
-            __import__(module)
+        _preload()
     prepare_process()  # after the imports, or every child would compile the dataclass methods that it uses
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the tests, and the server exits with them
     if _serve(socket.socket(fileno=int(sys.argv[1]))):

@@ -27,7 +27,7 @@ MEMBERS = {"fleet": KEEPERS, "home": {"home": {}}, "to": {}}
 
 
 def set_ups(ci: str, without: str = "") -> pytest.MarkDecorator:
-    """Run a test in the set-up `ci`, and in the release tier in the others. `without` lacks the feature."""
+    """Run a test in the set-up `ci`, and in the long tier in the others. `without` lacks the feature."""
     others = [pytest.param(kind, marks=pytest.mark.soak) for kind in MEMBERS if kind not in (ci, without)]
     return pytest.mark.parametrize("set_up", [ci, *others], indirect=True)
 

@@ -7,18 +7,28 @@ import os
 import shutil
 import subprocess
 import sys
+from hashlib import blake2b
 from pathlib import Path
 
 from tests.support.paths import ROOT
-from tests.tools.progress import digests_of_checkout, hash_of_code
 
 BUILDS = ROOT / "build/standalone"
 
 
+def hash_of_shipped_files() -> str:
+    """Hash the checkout without its tests and pages, including changes and files that are not committed."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", ":!tests", ":!docs", ":!*.md"]
+    digest = blake2b(digest_size=8)
+    for name in sorted(subprocess.check_output(listing, cwd=ROOT, text=True).split("\0")):
+        if (ROOT / name).is_file():
+            digest.update(name.encode())
+            digest.update(blake2b((ROOT / name).read_bytes()).digest())
+    return digest.hexdigest()
+
+
 def built_bundle() -> Path:
     """Return the archive's path. Several processes may call this at once."""
-    shipped = {name: digest for name, digest in digests_of_checkout(ROOT).items() if not name.startswith("tests/")}
-    folder = BUILDS / hash_of_code(shipped)
+    folder = BUILDS / hash_of_shipped_files()
     BUILDS.parent.mkdir(exist_ok=True)
     with BUILDS.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

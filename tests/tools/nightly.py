@@ -1,142 +1,90 @@
-"""The long simulations: thousands of seeds, and clusters of 1,000 and 10,000 nodes.
+"""Rotates through all long checks within a time budget. `make nightly` starts it.
 
-    python tests/tools/nightly.py [seeds] [first seed] [--only seeds|large|figures] [--scenario NAME] [--workers N]
+    [TEST_LENGTH=0.1] python -m tests.tools.nightly [--minutes M] [--jobs N] [--list] [PREFIX…]
 
-`make nightly` runs this compiled (see compiled.py). Jobs run in parallel, the longest first. A seed that violates an
-invariant is shrunk, and the command that reproduces it is printed. Exits with 1 if there was a violation.
+The check whose last run is oldest starts first. No check starts after the budget, but running ones finish: the longest
+would otherwise never end. Each length has its own rotation. At the length of `make release-check`, that command's tests
+are left out. A PREFIX selects checks by name.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import resource
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Executor, ProcessPoolExecutor
-from functools import partial
-from pathlib import Path
+from collections.abc import Iterable
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+from tests import tiers
+from tests.support.lengths import LENGTH, RELEASE_LENGTH, scaled
+from tests.support.paths import ROOT
+from tests.tools.long_checks import PYTEST, RESULTS, Check, Results, run_checks
 
-from simulations import Case, run, run_case
-from simulations.shrink import shrink
-from simulations.world import gc_disabled
-from tests.benchmarks import bench_agreement, bench_simulated_shares, bench_swim
-from tests.tools.compiled import needs_interpreter, run_interpreted
-from tests.tools.seeds import MAIN_SCENARIOS
-
-SEEDS, FIRST = 2_000, 100_001  # far from the seeds that the test suite uses
-CHUNK = 20  # seeds per task; each main scenario runs all the seeds
-SCENARIOS = (
-    "partition",
-    "spot-storm",
-    "nfs-fleet",
-    "rolling-restart",
-    "deletes",
-    "flaky-wan",
-    "checkpoints",
-    "weights",
-    "half-upgraded",
-    "streams-half-upgraded",
-    "first-light",
-    "crash",
-    "disk-full",
-    "alerts",
+MINUTES = 480
+JOBS = 4  # more than a small machine has cores, because most tests wait for agents
+SEEDS = 10_000
+TESTS = f"{PYTEST} --step {tiers.NO_STEP}" if LENGTH == RELEASE_LENGTH else PYTEST
+CONDA = (
+    "make -s .venv/conda/.installed && .venv/conda/bin/python tests/tools/optional_features.py"
+    " && .venv/conda/bin/spore demo"
 )
-SCENARIO_SEEDS = 20  # for each scenario in SCENARIOS
-GIB = 1 << 30
 
 
-def check(scenario: str, first: int, last: int) -> tuple[float, list[tuple[str, str]]]:
-    """Run the seeds. Return the CPU seconds, and the command and first violation of each failing seed."""
-    if needs_interpreter(scenario):
-        seconds, failures = run_interpreted("tests.tools.nightly", f"check({scenario!r}, {first}, {last})")
-        return seconds, [(command, rule) for command, rule in failures]
-    begun, found = time.process_time(), []
-    for seed in range(first, last + 1):
-        report = run(scenario, seed=seed)
-        if not report.passed or report.coverage != 1.0:
-            rule = (*report.violations, f"coverage is {report.coverage}")[0]
-            _, smallest = shrink(Case(scenario, seed), report, run_case)
-            found.append((f"{report.reproduce}, or {smallest.reproduce}", rule))
-    return time.process_time() - begun, found
-
-
-def tasks(seeds: int, first: int, only: str | None) -> Iterator[tuple[str, int, int]]:
-    for at in range(first, first + seeds, CHUNK):
-        for scenario in (only,) if only else MAIN_SCENARIOS:
-            yield scenario, at, min(at + CHUNK, first + seeds) - 1
-    for scenario in () if only else SCENARIOS:
-        yield scenario, first, first + SCENARIO_SEEDS - 1
-
-
-def run_seeds(pool: Executor, seeds: int, first: int, only: str | None) -> int:
-    """Run all seeds and return how many failed."""
-    begun, used, broken, done = time.monotonic(), 0.0, 0, 0
-    checked = pool.map(check, *zip(*tasks(seeds, first, only), strict=True))
-    for (_, low, high), (took, found) in zip(tasks(seeds, first, only), checked, strict=True):
-        used += took
-        done += high - low + 1
-        broken += len(found)
-        for command, rule in found:
-            print(f"BROKEN {command}\n       {rule}", flush=True)
-        print(f"{done} seeds, {broken} broken, {time.monotonic() - begun:.0f} s", flush=True)
-    print(f"{done} seeds, {broken} broken: {done / max(1e-9, used) * 3600:.0f} seeds per core-hour", flush=True)
-    return broken
-
-
-def run_a_thousand() -> int:
-    """Run a full simulation of 1,000 nodes and return the number of violations."""
-    begun = time.process_time()
-    report = run_case(Case("convergence", seed=1, nodes=1_000))
-    took = time.process_time() - begun
-    print(
-        f"convergence of 1,000 nodes: {took:.0f} s, {report.steps / took:.0f} events/s, "
-        f"{report.hops} hops at most, full after {report.seconds_to_full:.1f} s, {len(report.violations)} violations",
-        flush=True,
+def files_with_long_tests() -> list[str]:
+    listing = subprocess.run(
+        f"{TESTS} --collect-only", shell=True, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
     )
-    return len(report.violations)
+    if listing.returncode:
+        raise SystemExit(f"{listing.stdout}\npytest cannot collect the long tests")
+    return sorted({line.partition("::")[0] for line in listing.stdout.splitlines() if "::" in line})
 
 
-def run_ten_thousand() -> None:
-    """Simulate only the membership protocol with 10,000 nodes."""
-    begun = time.process_time()
-    with gc_disabled():
-        bench_swim.settled(10_000)
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / GIB
-    print(f"10,000 nodes: {time.process_time() - begun:.0f} s, {peak:.1f} GiB at most", flush=True)
+def simulation(name: str, command: str) -> Check:
+    """Return a check for a script in this directory. Only a full run is worth the minutes that compiling takes."""
+    folder = "$(.venv/bin/python tests/tools/compiled.py)" if LENGTH >= 1 else "."
+    return Check(name, f'.venv/bin/python "{folder}"/tests/tools/{command}', runs_alone=True)
 
 
-LONG: dict[str, tuple[Callable[[], int | None], ...]] = {  # the longest first
-    "figures": (
-        bench_simulated_shares.main,
-        *(partial(bench_agreement.parted, *case) for case in reversed(bench_agreement.PARTITIONS)),
+def all_checks(test_files: Iterable[str]) -> list[Check]:
+    modules = sorted({path.stem for path in (ROOT / "tests/mutants").glob("*.py")} - {"run", "mutant"})
+    first_seed = int(time.time()) * SEEDS
+    return [
+        Check("conda", CONDA),
+        Check("rollout", ".venv/bin/python -m tests.fleet full"),
+        *(Check(file.removeprefix("tests/"), f"{TESTS} {file}") for file in test_files),
         *(
-            partial(bench_agreement.main, (name,), large=True)
-            for name in bench_agreement.FIGURES
-            if name != "partition"
+            Check(f"mutants/{name}", f".venv/bin/python tests/mutants/run.py --workers 1 --of {name}")
+            for name in modules
         ),
-        bench_swim.main,
-    ),
-    "large": (run_ten_thousand, run_a_thousand),
-}
+        Check("deadlines", f"{PYTEST} --deadlines", runs_alone=True),
+        simulation("large", "large_simulations.py large"),
+        simulation("figures", "large_simulations.py figures"),
+        simulation("seeds", f"seeds.py --count {scaled(SEEDS)} --first {first_seed}"),
+    ]
+
+
+def rotate(checks: Iterable[Check], results: Results, jobs: int, seconds: float) -> list[Check]:
+    """Run the oldest checks, and return those that fail. A failed check also waits for its next turn."""
+    return run_checks(sorted(checks, key=results.ended_ns), results, jobs, seconds)
 
 
 def main() -> int:
-    options = argparse.ArgumentParser(description=__doc__)
-    options.add_argument("seeds", nargs="?", type=int, default=SEEDS)
-    options.add_argument("first", nargs="?", type=int, default=FIRST)
-    options.add_argument("--only", choices=("seeds", "large", "figures"))
-    options.add_argument("--scenario", help="run the seeds of this scenario and of no other")
-    options.add_argument("--workers", type=int, default=os.cpu_count() or 1, help="processes that run seeds")
+    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("prefixes", nargs="*", default=[""])
+    options.add_argument("--minutes", type=float, default=MINUTES)
+    options.add_argument("--jobs", type=int, default=JOBS, help="checks at a time")
+    options.add_argument("--list", action="store_true", help="only print each check's last result")
     chosen = options.parse_args()
-    with ProcessPoolExecutor(chosen.workers, max_tasks_per_child=1) as pool:
-        long = [pool.submit(job) for part, jobs in LONG.items() if chosen.only in (None, part) for job in jobs]
-        broken = run_seeds(pool, chosen.seeds, chosen.first, chosen.scenario) if chosen.only in (None, "seeds") else 0
-        broken += sum(job.result() or 0 for job in long)
-    return 1 if broken else 0
+    results = Results(RESULTS / f"nightly-{LENGTH:g}")
+    checks = [check for check in all_checks(files_with_long_tests()) if check.name.startswith(tuple(chosen.prefixes))]
+    if not checks:
+        options.error("no check has such a name; see --list")
+    failed = [] if chosen.list else rotate(checks, results, chosen.jobs, chosen.minutes * 60)
+    for check in checks:
+        if chosen.list or not results.has_passed(check):
+            print(f"{results.last(check):20} {check.name}")
+    print(f"{sum(map(results.has_passed, checks))} of {len(checks)} checks passed their last run")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

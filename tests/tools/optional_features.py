@@ -1,7 +1,7 @@
 """Finds unguarded uses of standard library features that some builds of Python lack.
 
 A use is guarded if its function also calls `hasattr` with that name. Run as a program, this file checks the source
-against the interpreter that runs it; `make release-check` does that with conda-forge's.
+against the interpreter that runs it; `make nightly` does that with conda-forge's.
 """
 
 from __future__ import annotations

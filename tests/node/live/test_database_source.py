@@ -30,9 +30,10 @@ from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import copy_unlocked
 from node.ingest.sqlite.wal import Continuity
 from node.ingest.sqlite.wal_format import FRAME_SALTS, HEADER_BYTES, Header, valid_frames
+from tests.support.lengths import scaled
 from tests.support.live_files import Program, Replicator, program
 
-EXAMPLES = int(os.environ.get("LIVE_EXAMPLES", "40"))
+EXAMPLES = scaled(40, least=40)
 CREATE = "CREATE TABLE games(id INTEGER PRIMARY KEY, tag, moves); CREATE INDEX tags ON games(tag)"
 PLAY = "INSERT INTO games(tag, moves) VALUES (randomblob(8), randomblob(900))"
 TOUCH = "UPDATE games SET moves = randomblob(900) WHERE id = {}"

@@ -10,6 +10,7 @@ import pytest
 from node.mirror.gitignore import Patterns
 from node.mirror.mirror import Source
 from node.mirror.plans import Plan
+from tests.support.lengths import sampled
 from tests.support.mirrors import git, mirrored, read, write
 
 NAMES = ["a", "b", "ab", "A", "a.py", "b.o", "1", "a b", "a ", "#a", "!a", "[a]", "*", "é", "-", "]", ".a", "a\\"]
@@ -65,7 +66,7 @@ def random_lines(random: Random, names: list[str], count: int) -> bytes:
     return "\n".join(lines).encode()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 21))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in sampled(range(1, 21)))])
 def test_ten_thousand_random_paths_are_ignored_as_git_says(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

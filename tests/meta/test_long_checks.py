@@ -1,0 +1,85 @@
+"""The release check repeats only failed steps, the nightly checks rotate, and some command runs every test."""
+
+import argparse
+import os
+import re
+import shlex
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+
+from tests import conftest
+from tests.support import lengths
+from tests.support.paths import ROOT
+from tests.tools import nightly, release_check
+from tests.tools.long_checks import Check, Results, run_checks
+
+
+def noting(folder, name, then="true", runs_alone=False):
+    return Check(name, f"cd {folder}; echo {name} >>ran; {then}", runs_alone)
+
+
+def test_a_step_runs_again_only_after_a_failure_by_name_or_for_another_version(tmp_path, monkeypatch):
+    steps = [noting(tmp_path, "bad", "test -e fixed"), noting(tmp_path, "good")]
+    monkeypatch.setattr(release_check, "all_steps", lambda workers: steps)
+    monkeypatch.setattr(release_check, "RESULTS", tmp_path)
+
+    def run(version, *names):
+        (tmp_path / "ran").write_text("")
+        monkeypatch.setattr(release_check, "version_of", lambda root: version)
+        monkeypatch.setattr("sys.argv", ["release_check", *names])
+        return release_check.main(), sorted((tmp_path / "ran").read_text().split())
+
+    assert run("1") == (1, ["bad", "good"])
+    (tmp_path / "fixed").touch()
+    assert run("1") == (0, ["bad"])
+    assert run("1") == (0, [])
+    assert run("1", "good") == (0, ["good"])
+    assert run("2") == (0, ["bad", "good"])
+
+
+def test_the_oldest_check_starts_first_and_none_after_the_budget(tmp_path):
+    checks = [noting(tmp_path, name) for name in ("recent", "old", "new")]
+    results = Results(tmp_path)
+    results.record(checks[0], "FAILED")
+    results.record(checks[1], "passed")
+    os.utime(tmp_path / "old.txt", (1, 1))
+    for seconds in (0, inf):
+        nightly.rotate(checks, results, 1, seconds)
+    assert (tmp_path / "ran").read_text().split() == ["new", "old", "recent"]
+
+
+def test_nothing_runs_beside_a_check_with_deadlines(tmp_path, capsys):
+    run_checks([noting(tmp_path, name, runs_alone=name == "c") for name in "abcd"], Results(tmp_path), jobs=4)
+    events = re.findall(r"== \w: (\w+)", capsys.readouterr().out)
+    assert events == ["started", "started", "passed", "passed", "started", "passed", "started", "passed"]
+
+
+def test_a_shorter_length_keeps_cases_from_the_whole_range(monkeypatch):
+    monkeypatch.setattr(lengths, "LENGTH", 0.1)
+    assert [lengths.sampled(range(count)) for count in (0, 3, 30)] == [[], [0], [0, 10, 20]]
+
+
+def pytest_runs(commands):
+    """Yield the configuration and the named files of each command that runs a tier."""
+    parser = argparse.ArgumentParser()
+    conftest.pytest_addoption(SimpleNamespace(addoption=parser.add_argument))
+    for command in commands:
+        if "--tier" in command:
+            option, rest = parser.parse_known_args(shlex.split(command))
+            yield SimpleNamespace(option=option), {ROOT / word for word in rest if word.startswith("tests/")}
+
+
+@pytest.mark.parametrize("markers", [(), (pytest.mark.root,), (pytest.mark.soak,)], ids=["plain", "root", "soak"])
+def test_some_command_runs_every_test_whatever_its_markers(markers):
+    """The nightly checks have one command for each file in which pytest finds tests with `nightly.TESTS`."""
+    recipes = re.findall(r"^\t\$\(PYTEST\).*", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    checks = [*nightly.all_checks([""]), *release_check.all_steps(1)]
+    runs = list(pytest_runs([*recipes, *(check.command for check in checks)]))
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        configs = [config for config, files in runs if not files or path in files]
+        configs = [config for config in configs if not conftest.pytest_ignore_collect(path, config)]
+        for name in re.findall(r"def (test_\w+)\(", path.read_text()):
+            item = SimpleNamespace(path=path, name=name, iter_markers=lambda: markers)
+            assert any(conftest.is_selected(item, config) for config in configs), (path, name)

@@ -1,0 +1,86 @@
+"""Runs long checks side by side and records their results, for `make release-check` and `make nightly`."""
+
+from __future__ import annotations
+
+import math
+import subprocess
+import time
+import tomllib
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+RESULTS = ROOT / "build/checks"
+PYTEST = ".venv/bin/pytest -q --tier long"
+POLL_SECONDS = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    name: str
+    command: str  # for a shell in the checkout
+    runs_alone: bool = False  # it has deadlines, or uses all cores
+
+
+class Results:
+    """A directory with one file per check, which has the check's last result."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def record(self, check: Check, result: str) -> None:
+        path = self._path(check)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"{result}\n")
+
+    def last(self, check: Check) -> str:
+        path = self._path(check)
+        return path.read_text().strip() if path.exists() else "not run"
+
+    def has_passed(self, check: Check) -> bool:
+        return self.last(check).startswith("passed")
+
+    def ended_ns(self, check: Check) -> int:
+        path = self._path(check)
+        return path.stat().st_mtime_ns if path.exists() else 0
+
+    def _path(self, check: Check) -> Path:
+        return self._folder / f"{check.name}.txt"
+
+
+def version_of(root: Path) -> str:
+    return tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+
+
+def run_checks(checks: Iterable[Check], results: Results, jobs: int, seconds: float = math.inf) -> list[Check]:
+    """Start the checks in order, and return those that fail. No check starts after `seconds`."""
+    deadline = time.monotonic() + seconds
+    waiting = deque(checks)
+    running: dict[Check, tuple[subprocess.Popen[bytes], float]] = {}
+    failed = []
+    while waiting or running:
+        if time.monotonic() >= deadline:
+            waiting.clear()
+        while waiting and _fit_together([*running, waiting[0]], jobs):
+            check = waiting.popleft()
+            print(f"\n== {check.name}: started", flush=True)
+            process = subprocess.Popen(check.command, shell=True, cwd=ROOT, stdin=subprocess.DEVNULL)
+            running[check] = (process, time.monotonic())
+        time.sleep(POLL_SECONDS)
+        for check, (process, started) in list(running.items()):
+            if process.poll() is None:
+                continue
+            del running[check]
+            if process.returncode:
+                failed.append(check)
+            result = f"{'FAILED' if process.returncode else 'passed'} in {time.monotonic() - started:.0f} s"
+            results.record(check, result)
+            print(f"\n== {check.name}: {result}", flush=True)
+    return failed
+
+
+def _fit_together(checks: list[Check], jobs: int) -> bool:
+    return len(checks) <= (1 if any(check.runs_alone for check in checks) else jobs)
