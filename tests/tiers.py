@@ -92,7 +92,6 @@ SLOW_TESTS: Table = {
         "test_ranks_without_a_shared_disk_store_complete_checkpoints",
         "test_resume_falls_back_right_after_the_only_holder_of_a_later_checkpoint_dies",
         "test_the_trainers_node_evicts_checkpoints_that_the_trainer_deleted[False]",
-        "test_lightning_resumes_on_another_node",
     ),
     "compat/test_agents_released.py": (
         "test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback",
@@ -183,6 +182,7 @@ SLOW_TESTS: Table = {
     "e2e/test_growing_replica.py": (
         "test_a_reader_always_finds_the_database_while_it_outgrows_its_whole_versions[ro]",
     ),
+    "e2e/test_guest_quota.py": ("test_a_refused_file_is_uploaded_once_after_the_quota_is_raised",),
     "e2e/test_guests.py": ("test_self_play", "test_a_guest_with_a_small_quota_restarts_from_zero_and_goes_back"),
     "e2e/test_large_transfers.py": ("test_a_get_whose_version_is_pruned_returns_the_newer_one",),
     "e2e/test_links.py": (
@@ -280,7 +280,10 @@ SLOW_TESTS: Table = {
         "test_workers_that_torchrun_restarts_get_the_current_checkpoint",
         "test_a_directory_that_is_overwritten_without_a_read_is_not_resumed",
     ),
-    "e2e/test_safe.py": ("test_when_machines_shut_down_one_by_one_the_last_is_not_safe",),
+    "e2e/test_safe.py": (
+        "test_when_machines_shut_down_one_by_one_the_last_is_not_safe",
+        "test_destroying_a_machine_that_was_reported_safe_loses_nothing",
+    ),
     "e2e/test_shares.py": (
         "test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts",
         "test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts",
@@ -335,7 +338,11 @@ SLOW_TESTS: Table = {
     ),
     "e2e/test_verdict.py": ("test_an_old_file_that_was_moved_into_an_incomplete_replica_is_not_safe[optimizer*]",),
     "e2e/test_watching.py": ("test_disk_use_and_manifests_stay_flat",),
-    "e2e/test_weights.py": ("test_released_agents_receive_and_send_weights_without_deltas",),
+    "e2e/test_weights.py": (
+        "test_released_agents_receive_and_send_weights_without_deltas",
+        "test_a_later_save_transfers_a_small_fraction_of_its_bytes[3-*]",
+        "test_a_later_save_transfers_a_small_fraction_of_its_bytes[4-*]",
+    ),
     "meta/test_packaging.py": (
         "test_a_module_on_pythonpath_does_not_hide_the_agents_packages[protocol.py]",
         "test_a_module_on_pythonpath_does_not_hide_the_agents_packages[simulations*]",
@@ -353,6 +360,7 @@ SLOW_TESTS: Table = {
         "test_sha256_is_used_if_the_host_lacks_b3sum",
     ),
     "node/bulk/test_block_delta.py": ("test_comparing_stops_if_the_base_has_little_in_common",),
+    "node/bulk/test_bulk.py": ("test_two_thousand_small_artifacts_use_one_stream_and_are_stored_in_batches",),
     "node/bulk/test_fetch_property.py": ("test_published_bytes_are_correct_after_any_source_disk_and_restart_faults",),
     "node/bulk/test_folder_delta.py": (
         "test_files_that_only_moved_in_the_archive_are_not_sent[a file in each chunk]",
@@ -363,6 +371,10 @@ SLOW_TESTS: Table = {
     "node/dashboard/test_browser.py": ("test_a_single_node_is_safe_once_a_bucket_has_everything",),
     "node/ingest/test_checkpoint_formats.py": ("test_a_pickle_that_exceeds_the_resource_limits_is_refused[time]",),
     "node/ingest/test_reset_detection.py": ("test_any_remaining_sampled_row_is_found_whatever_its_names_and_values",),
+    "node/ingest/test_size_limits.py": (
+        "test_a_directory_arrives_with_more_large_files_than_its_record_lists",
+        "test_the_index_of_a_larger_job_gets_more_memory",
+    ),
     "node/mirror/test_mirror_rules.py": ("test_ten_thousand_random_paths_are_ignored_as_git_says",),
     "node/objectstore/test_bucket_copy.py": ("*[az]", "*[az-*]", "*[gs]"),
     "node/objectstore/test_buckets.py": (
@@ -376,18 +388,23 @@ SLOW_TESTS: Table = {
         "test_an_imitated_store_keeps_the_contract",
         "test_a_store_that_allows_few_parts_gets_larger_ones",
     ),
+    "node/pki/test_join.py": ("test_a_silent_joiner_is_disconnected[half a body]",),
     "node/transfer/test_transfer.py": (
         "test_a_change_that_keeps_size_and_mtime_is_sent",
         "test_a_directory_round_trips_through_azure",
     ),
     "node/transports/test_transports_rsync.py": ("test_cancelling_a_fetch_kills_its_programs_at_once",),
+    "node/watch/test_many_parts.py": ("test_a_directory_that_gains_one_file_per_snapshot_stays_below_the_limit",),
+    "protocol/core/test_save_history.py": ("test_an_hour_and_a_day_older_checkpoint_stay_with_all_their_directories",),
     "protocol/core/test_withdrawals.py": (
         "test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once[half-upgraded]",
         "test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once[nfs-fleet]",
         "test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once[swarm]",
+        "test_the_number_of_rows_does_not_grow_with_the_number_of_saves",
     ),
     "protocol/test_catalog_cache.py": ("test_the_cache_equals_the_manifest_after_any_history",),
     "protocol/test_removals.py": ("test_removing_versions_breaks_no_promise_whatever_fails",),
+    "protocol/test_swim.py": ("test_nodes_that_stall_for_five_seconds_are_never_thought_dead",),
     "simulations/test_determinism.py": ("test_no_trace_depends_on_the_hash_seed",),
     "simulations/test_simulator.py": (
         "test_a_seed_that_found_a_bug_stays_clean",
@@ -406,6 +423,10 @@ SLOW_TESTS: Table = {
         "test_every_fault_occurs_in_some_seed",
         "test_nodes_and_groups_are_destroyed_after_a_yes",
         "test_every_rule_of_deletion_deletes_something",
+        "test_a_cloned_disk_with_space_does_not_count_while_its_twin_is_full",
+        "test_a_replication_settles_on_a_node_whose_root_was_replaced",
+        "test_a_checkpoint_stays_expired_when_its_writer_is_replaced",
+        "test_the_oracle_accepts_a_loss_after_faults_destroy_all_holders[the origin cannot write its file]",
     ),
     "simulations/test_simulator_shards.py": (
         "test_no_seed_breaks_a_rule_and_jobs_die_resume_and_save_steps_again",
@@ -430,6 +451,9 @@ SLOW_TESTS: Table = {
         "test_a_scenario_breaks_no_promise_and_has_its_faults[deletes]",
         "test_a_scenario_breaks_no_promise_and_has_its_faults[rolling-restart]",
         "test_a_scenario_breaks_no_promise_and_has_its_faults[flaky-wan]",
+        "test_the_text_output_lists_losses_and_remedies",
+        "test_sampling_a_run_does_not_change_it",
+        "test_the_example_fleet_survives_its_ephemeral_hosts",
     ),
     "storage/test_catalog_histories.py": ("test_both_catalogs_agree_after_any_history",),
     "storage/test_hard_links.py": ("test_hard_links_left_by_a_crash_are_removed_after_replication",),
@@ -457,7 +481,7 @@ RELEASE_STEPS: Mapping[str, Table] = {
     "trainers": {
         "chaos/test_run_programs.py": ("test_a_program_continues_*",),
         "chaos/test_run_program_results.py": ("*",),
-        "client/test_client_trainers.py": ("test_a_real_trainer_*", "test_lightning_*"),
+        "client/test_client_trainers.py": ("test_a_real_trainer_*",),
         "e2e/test_auto_resume.py": ("*",),
     },
     "upgrades": {
