@@ -18,6 +18,7 @@ from storage.manifest.migrations import SchemaTooNewError, migrate, steps_taken
 from storage.mounts import network_file_system
 
 MODE = 0o600
+PAGE_BYTES = 2048  # of a new file; a commit of a few rows writes one page of each table and index
 SIDECARS = ("-shm", "-wal")  # moved in this order, before the database: a new file must never find an old log
 REBUILD = "stop the agent and run `spore verify --rebuild`"
 REBUILT = "rebuilt"  # a fact: the manifest may lack records, so unexplained listings and markers stay
@@ -81,6 +82,7 @@ def _keep_private(path: Path) -> None:
 
 def _prepare(connection: sqlite3.Connection, path: Path, cluster: str, node: str) -> int:
     known = steps_taken(connection) > 0  # first, so that a newer release's file is not modified
+    connection.execute(f"PRAGMA page_size={PAGE_BYTES}")  # an existing file keeps its own
     if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
         raise ManifestRejectedError(f"the manifest {path} cannot use a write-ahead log: give the agent a local disk")
     connection.execute("PRAGMA synchronous=FULL")
@@ -137,6 +139,7 @@ def rebuild(path: Path, files: FileLayer | None = None) -> Path | None:
         salvaged[SALVAGE] = f"{salvaged.get(SALVAGE, '')} {aside.name}"
     _keep_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
         connection.execute("PRAGMA journal_mode=WAL")
         connection.execute("PRAGMA synchronous=FULL")
         migrate(connection)

@@ -37,7 +37,7 @@ MESSAGE_ROW_MAX = 300  # characters of a row in a log message
 WRITER_CACHE_KIB = 8_192  # a larger transaction spills into SQLite's log, which is only slower
 TABLES_CACHE_KIB = 24_576  # during snapshot sync, which touches the whole index of a million digests
 LOG_BYTES_KEPT = 64 << 20  # SQLite truncates its log to this size at a checkpoint
-CHECKPOINT_PAGES = 4_000  # 16 MB: digests are random, so this lets a page be rewritten several times per checkpoint
+CHECKPOINT_PAGES = 4_000  # 8 or 16 MB: digests are random, so a page can be rewritten several times per checkpoint
 
 T = TypeVar("T")
 
