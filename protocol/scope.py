@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from hashlib import blake2b
 
 from protocol.errors import NO_REASON, Code, Reason, SporeError
@@ -244,13 +245,15 @@ def _reaches_readers(kind: Kind) -> bool:
     return kind.strategy == "broadcast" or bool(kind.roles or kind.send_to)
 
 
-def _paths(patterns: Iterable[str], kind: str, unnamed: bool = True) -> list[str]:
+@lru_cache(maxsize=1024)
+def _paths(patterns: tuple[str, ...], kind: str, unnamed: bool = True) -> tuple[str, ...]:
     """Return the path globs of the patterns for a kind. `unnamed` includes those for any kind."""
     halves = (pattern.partition("/") for pattern in patterns)
-    return [path for first, _, path in halves if first == kind or (first == ANY_KIND and (unnamed or path == "*"))]
+    return tuple(path for first, _, path in halves if first == kind or (first == ANY_KIND and (unnamed or path == "*")))
 
 
-def _matches(globs: Iterable[str], path: str) -> bool:
+@lru_cache(maxsize=4096)  # a member checks each new row of a stream for each of its guests
+def _matches(globs: tuple[str, ...], path: str) -> bool:
     return any(fnmatchcase(path, glob) or (glob.endswith("/*") and fnmatchcase(path, glob[:-2])) for glob in globs)
 
 

@@ -130,6 +130,9 @@ def _holders(listed: str | None) -> Holders:
     return tuple(sorted((node, bytes.fromhex(store)) for node, _, store in pairs))
 
 
+_listed_record = lru_cache(maxsize=1024)(record_of)  # one decision lists the records of a stream several times
+
+
 class ManifestReader:
     """Looks up manifest rows by key, for one thread. A disk failure raises `sqlite3.Error`."""
 
@@ -163,7 +166,8 @@ class ManifestReader:
         return tuple(map(holding_of, self._rows(_STATEMENTS, digest)))
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
-        return tuple(map(record_of, self._rows(_BELOW, f"{prefix}/", f"{prefix}0", limit)))  # "0" comes after "/"
+        rows = self._rows(_BELOW, f"{prefix}/", f"{prefix}0", limit)  # "0" comes after "/"
+        return tuple(map(_listed_record, rows))
 
     def folders(self, prefix: str) -> list[str]:
         """Return the next components of the names below a prefix of parts or indexes, with one lookup for each."""
