@@ -45,6 +45,7 @@ from node.ipc.startup import Starting
 from node.network.listener import ListenError
 from node.pki.identity import Identity, IdentityError, restore_modes
 from node.pki.load_node import load_node
+from node.runtime.polling import next_poll
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
 from protocol.shutdown.sequence import describe_farewell, describe_unsafe
@@ -373,7 +374,7 @@ class _Process:
     async def _end_without_disk(self) -> None:
         """Exit if the manifest stays unreadable, because nothing can be flushed or closed properly without it."""
         while not self.agent.manifest_health.too_long():
-            await asyncio.sleep(DISK_SECONDS)
+            await next_poll(DISK_SECONDS)
             await self.agent.manifest_health.probe(writes=self.agent.core.acceptance.healthy)
         then = "start the agent again when the disk works; all accepted data is on it"
         self.report(Report("error", "ended", f"the disk of {self.agent.directory} fails: {then}"))

@@ -5,13 +5,13 @@ The node uses the root that it finds. When the earlier one returns, the agent re
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from node.runtime.polling import next_poll
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.maintenance.former_stores import names_without_copy
@@ -55,7 +55,7 @@ class AbsentContent:
 
     async def follow(self) -> None:
         while self._digests or self.alert:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             self._digests = await self._context.in_thread(self._absent_among, self._digests)
             self.refresh()
 

@@ -58,6 +58,7 @@ from node.network.web import Web
 from node.pki.identity import Identity
 from node.runtime.context import AgentContext, ReportSink, Stage
 from node.runtime.group_commit import GroupCommitter
+from node.runtime.polling import next_poll
 from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
 from node.runtime.wal_index import PendingEntries
 from node.streams.registry import Streams
@@ -320,7 +321,7 @@ class Agent(AgentContext):
             if lost == LOST_PROBES:
                 why = f"{health.trouble}; the agent is restarting, and will open or recreate its storage at that path"
                 self.halt(Reason(Code.STORE_UNAVAILABLE, why))
-            await asyncio.sleep(PROBE_SECONDS)
+            await next_poll(PROBE_SECONDS)
 
     def _recover(self) -> tuple[f.Entry, ...]:
         """Return the WAL entries that the previous run did not release. Unreadable entries are reported and kept."""
@@ -475,6 +476,7 @@ class Agent(AgentContext):
             await asyncio.to_thread(self.blobstore.close)
         if self.stage >= Stage.WAL:
             self.wal.close()
+            self.store_monitor.close()
         if self.stage >= Stage.MANIFEST:
             await self.manifest.close()
 

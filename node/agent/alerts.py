@@ -17,6 +17,7 @@ from node.alerts.settings import AlertSettingsError, Settings, load_settings
 from node.ipc.errors import ApiError
 from node.pki.certificates import describe_ca
 from node.pki.rotation import known_authorities, renewed_name
+from node.runtime.polling import next_poll
 from protocol.alerts import cluster
 from protocol.alerts.monitor import Inputs, Monitor
 from protocol.alerts.records import EXPIRES, LAGGING, Role
@@ -141,7 +142,7 @@ class Alerts:
                 with suppress(ApiError):
                     await self._publish_conditions()
                 await self._publish()
-            await asyncio.sleep(SETTINGS_SECONDS)
+            await next_poll(SETTINGS_SECONDS)
 
     async def _read_settings(self) -> None:
         context = self._context

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from node.ingest.sqlite.header import HEADER_BYTES
 from node.ingest.sqlite.snapshot import close_between_copies
 from node.live.advice import JournalUse, advice_for, journal_use
+from node.runtime.polling import next_poll
 from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.fleet import WATCH_KIND
 from protocol.streams.summary import stream_of
@@ -45,7 +46,7 @@ class DatabaseLags:
     async def follow(self) -> None:
         """Keep sampling how each database with overdue commits uses its journal."""
         while True:
-            await asyncio.sleep(SAMPLE_SECONDS)
+            await next_poll(SAMPLE_SECONDS)
             now = time.monotonic()
             oldest = now - SAMPLE_LIFE_SECONDS
             self._samples = {name: sample for name, sample in self._samples.items() if sample.taken_at > oldest}

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from node.runtime.polling import next_poll
 from node.streams.writer import StreamError, ask_all
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.retention import deleting, erasure
@@ -36,7 +37,7 @@ async def erase_trash(context: AgentContext) -> None:
         applied = due
         with suppress(StreamError):  # the disk takes no writes; the next round tries again
             await ask_all(context, events)
-        await asyncio.sleep(POLL_SECONDS + rest_seconds)
+        await next_poll(POLL_SECONDS + rest_seconds)
 
 
 async def erase_buckets(context: AgentContext, buckets: Buckets) -> None:

@@ -16,6 +16,7 @@ from node.agent.runs import RunLeases, Tenure
 from node.host.atomic_files import replace_file
 from node.ipc.errors import ApiError
 from node.ipc.runs import DIRECTORY, FINISHED, INTERRUPTED, RUNNING, UNSAFE
+from node.runtime.polling import next_poll
 from node.watch import attempts
 from node.watch.registry import Registration
 from protocol.effects import Report
@@ -74,7 +75,7 @@ class LateFinishes:
     async def follow(self, confirm: Confirm) -> None:
         self._successes = await asyncio.to_thread(self._load) | self._successes
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             for run, success in list(self._successes.items()):
                 if self._state(run, success) in (UNSAFE, INTERRUPTED):
                     with suppress(ApiError, StoreError):  # the next pass tries again

@@ -11,6 +11,7 @@ import time
 from typing import TYPE_CHECKING
 
 from node.pki.certificates import renewal_due
+from node.runtime.polling import next_poll
 from protocol.clock import COUNTER_BITS
 from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
@@ -59,7 +60,7 @@ async def watch_disk(context: AgentContext) -> None:
         elif before and not state.trouble:
             context.report(Report("info", "store_works", "this node's storage works again"))
         before = state.trouble
-        await asyncio.sleep(DISK_POLL_SECONDS)
+        await next_poll(DISK_POLL_SECONDS)
 
 
 def report_space(context: AgentContext, state: DiskState, sole_links: tuple[str, ...] = ()) -> None:
@@ -108,16 +109,17 @@ async def count_held(context: AgentContext) -> None:
 
 async def watch_transfers(context: AgentContext) -> None:
     while True:
-        await asyncio.sleep(WATCH_SECONDS)
+        await next_poll(WATCH_SECONDS)
         context.transfers.watch()
-        await context.in_thread(context.relay_server.tidy)
+        if context.relay_server.has_jobs:
+            await context.in_thread(context.relay_server.tidy)
 
 
 async def watch_log(context: AgentContext) -> None:
     """Log when writers have to wait for WAL space, and when they no longer do."""
     told = False
     while True:
-        await asyncio.sleep(WATCH_SECONDS)
+        await next_poll(WATCH_SECONDS)
         waits_seconds = context.committer.waits_seconds()
         if waits_seconds > LOG_FULL_SECONDS and not told:
             entries = context.wal.usage().live_entries
@@ -152,9 +154,12 @@ async def sweep(context: AgentContext) -> None:
 
 async def revalidate_files(context: AgentContext) -> None:
     """Check the content of files whose inode changed but whose size and mtime did not, as after a restore."""
+    revalidator = context.blobstore.revalidator
     while True:
-        if not await context.in_thread(context.blobstore.revalidator.sample_pending, REVALIDATION_PAGE):
-            await asyncio.sleep(REVALIDATION_SECONDS)
+        if revalidator.has_pending:
+            await context.in_thread(revalidator.sample_pending, REVALIDATION_PAGE)
+        else:
+            await next_poll(REVALIDATION_SECONDS)
 
 
 async def renew_when_due(context: AgentContext) -> None:

@@ -13,6 +13,7 @@ from node.agent import procedures
 from node.agent.run_alerts import alerts_about
 from node.agent.run_index import RunIndex
 from node.ipc.errors import ApiError
+from node.runtime.polling import next_poll
 from protocol.composites import is_index
 from protocol.errors import Code, Reason
 from protocol.holds import HELD
@@ -25,7 +26,7 @@ from protocol.runs.reports import Report
 from protocol.runs.tracking import Tracker
 from protocol.scope import stream_of
 from protocol.shares.records import is_shared
-from protocol.streams.lease_record import CLAIMS
+from protocol.streams.lease_record import CLAIMS, LEASES
 from protocol.streams.output import is_output
 from protocol.values import Batch, Record, text_in
 
@@ -122,11 +123,15 @@ class RunMonitor:
         followed = self._followed.get(run)
         return (followed.alerts, followed.advice) if followed is not None else (None, "")
 
+    def is_quiet(self, run: str) -> bool:
+        """Whether a run on this node is protected, and has only printed and logged since it was last observed."""
+        return run in self._followed and self._followed[run].quiet_until > 0
+
     def on_committed(self, batches: Sequence[Batch]) -> None:
-        """Wake the writers for a claim, and end a run's quiet period for anything but its output and logs."""
+        """Wake the writers for a claim or a lease, and end a run's quiet period for anything but output and logs."""
         for batch in batches:
             for record in batch.rows.records:
-                if record.name.startswith(CLAIMS):
+                if record.name.startswith(CLAIMS) or record.name.removeprefix(LEASES) in self._followed:
                     self._runs.announce_news()
                 elif self._followed and not is_output(record.name):
                     self._note_record(record)
@@ -137,10 +142,15 @@ class RunMonitor:
         if followed is None:
             return
         if is_shared(record) or record.name.startswith(HELD):
-            followed.quiet_until = 0.0
+            self._end_quiet(followed)
         elif is_index(record.name) and followed.contents.get(stream) != (content := content_of(record)):
             followed.contents[stream] = content
+            self._end_quiet(followed)
+
+    def _end_quiet(self, followed: _Followed) -> None:
+        if followed.quiet_until:
             followed.quiet_until = 0.0
+            self._runs.announce_news()
 
     async def follow(self) -> None:
         for run in self.index.active():
@@ -157,7 +167,7 @@ class RunMonitor:
                 await self._publish(followed.tracker)
                 if self._followed.get(run) is followed and self._is_over(followed.tracker):
                     del self._followed[run]
-            await asyncio.sleep(pause_seconds)
+            await next_poll(pause_seconds)
 
     def _recover(self, run: str) -> None:
         """Follow an attempt again after this agent has restarted, or after its `spore run` was suspended."""
@@ -173,6 +183,7 @@ class RunMonitor:
         """Observe an attempt. Returns whether one of its saves is being uploaded as fast as the link allows."""
         self._follow_lease(followed)
         if not self._has_lease(followed.tracker):
+            self._end_quiet(followed)
             return False  # later saves are another attempt's
         now = time.monotonic()
         if now < followed.quiet_until:
@@ -187,7 +198,9 @@ class RunMonitor:
             followed.alerts = alerts_about(health, followed.alerts or {}, self._context.now_ms())
             if alert := self._obstacles.space_alert(health.name):
                 followed.alerts["gave_up"] = alert
-        if not (has_unsent_save or followed.tracker.is_behind or followed.alerts):
+        if has_unsent_save or followed.tracker.is_behind or followed.alerts:
+            self._end_quiet(followed)
+        else:
             followed.quiet_until = now + QUIET_SECONDS
         return has_unsent_save and why.code is Code.IN_PROGRESS
 

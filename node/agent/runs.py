@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
     from protocol.streams.view import StreamView
 
-SILENT_SECONDS = 10.0  # a writer renews its lease twice a second; one that is silent this long was killed or suspended
+SILENT_SECONDS = 10.0  # a writer renews its lease within two seconds; after this long, it was killed or suspended
 VOTE_SECONDS = 5.0  # between the steps of `register_vote`
 SAME_SIGNAL_SECONDS = 1.5  # for a writer to report that it got the signal that stops the agent
 
@@ -65,6 +65,7 @@ class RunLeases:
         self._has_caught_up = False  # at the last attempt
         self.was_listing = False  # that attempt failed while this guest's listing of its scope still advanced
         self.preempted = False  # a notice with a deadline is in force, so every run is about to stop
+        self.is_leaving = False  # the agent shuts down, and must soon learn whether each command stops too
         self.writers_ended = False  # `spore run` is about to stop this agent, and nothing else writes on this machine
 
     def delays_exit(self, stopped_at: float = 0.0) -> bool:
@@ -147,7 +148,7 @@ class RunLeases:
             await self._write(run, token, RUNNING)
 
     async def await_news(self, until: float) -> None:
-        """Wait until a monotonic time, or until a claim or a preemption notice may have arrived."""
+        """Wait until a monotonic time, or until there may be news for a writer."""
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 await self._news.wait()

@@ -81,6 +81,8 @@ class FinalFlush:
         left = max(0.0, seconds - margin)
         deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
         agent.ingestor.databases.until_seconds = deadline
+        agent.runs.is_leaving = True
+        agent.runs.announce_news()
         agent.post(e.Notice(deadline_ms, ""))
         await self._ingest(seconds * SCAN_SHARE, deadline, final=False)
         last_scan = min(LAST_SCAN_SECONDS_MAX, left * LAST_SCAN_SHARE)

@@ -17,6 +17,7 @@ from node.backup.uploaders import price_of
 from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError, reason_for
 from node.config.cron import last_due, next_due
+from node.runtime.polling import next_poll
 from node.transports.ssh import reach
 from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
@@ -55,7 +56,7 @@ class BackupScheduler:
 
     async def copy_outside(self) -> None:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             for storage in self.storages:
                 if storage.schedule != LIVE:
                     await self._run_if_due(storage)

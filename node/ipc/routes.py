@@ -568,7 +568,7 @@ ROUTES: Mapping[str, Route] = {
             "force": _FLAG,  # replace a silent writer although too few nodes answer
         },
     ),
-    # Renews the lease, and waits up to half a second for news. A lease that is not renewed for ten seconds ends as
+    # Renews the lease, and waits up to two seconds for news. A lease that is not renewed for ten seconds ends as
     # `interrupted`.
     "run_hold": Route(
         "runs",

@@ -27,6 +27,7 @@ from node.bulk.http1 import MIRROR_PATH, Head, response_head
 from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, reason_for, sentence_of
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.runtime.polling import next_poll
 from protocol.effects import Report
 from protocol.errors import Code
 from protocol.events import Declare
@@ -148,7 +149,7 @@ class Tunnels:
         context, heard = self._context, dict[str, int]()
         while True:
             dialled = context.core.members.own.address
-            await asyncio.sleep(CALL_SECONDS if dialled else CALL_POLL_SECONDS)
+            await next_poll(CALL_SECONDS if dialled else CALL_POLL_SECONDS)
             for call in () if dialled else context.manifest.below(f"{CALLS}/{context.node}", CALLS_MAX):
                 if call.hlc > heard.get(call.name, 0) and context.core.members.is_alive(call.origin):
                     heard[call.name] = call.hlc

@@ -1,19 +1,20 @@
 """Probes the health of the store without ever blocking the event loop.
 
-A system call on a stalled mount (NFS, sshfs) can block for hours and cannot be cancelled. Each probe therefore runs on
-a daemon thread of its own, which blocked disk threads cannot starve, and at most one probe runs at a time.
+A system call on a stalled mount (NFS, sshfs) can block for hours and cannot be cancelled. The probes therefore run on
+a daemon thread of their own, which blocked disk threads cannot starve, and at most one probe runs at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from node.bulk.workers import Workers
 from protocol.errors import Code, Reason
 from storage.blobstore.store import Health
 
@@ -31,6 +32,10 @@ class StoreMonitor:
         self._running: asyncio.Future[None] | None = None
         self._began = 0.0  # when the running probe began, by the monotonic clock
         self._health = Health()
+        self._thread = Workers("store-probe", 1, self._run)
+
+    def close(self) -> None:
+        self._thread.close()
 
     def hangs(self) -> bool:
         return self._running is not None and time.monotonic() - self._began >= HANG_SECONDS
@@ -75,19 +80,19 @@ class StoreMonitor:
         )
 
     def _start(self) -> asyncio.Future[None]:
-        threading.Thread(target=self._run, name="store-probe", daemon=True).start()
+        self._thread.add(self._check)
         self._running, self._began = self._loop.create_future(), time.monotonic()
         return self._running
 
-    def _run(self) -> None:
-        health = Health(
-            Reason(Code.STORE_UNAVAILABLE, f"the store at {self._root} could not be checked; see the agent's log")
-        )
+    def _run(self, check: Callable[[], Health]) -> None:
         try:
-            health = self._check()
-        finally:
-            with suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(self._finish, health)
+            health = check()
+        except Exception:  # the thread must stay for the next probe
+            why = f"the store at {self._root} could not be checked"
+            logging.getLogger("spore").exception("traceback: %s", why)
+            health = Health(Reason(Code.STORE_UNAVAILABLE, f"{why}; see the agent's log"))
+        with suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(self._finish, health)
 
     def _finish(self, health: Health) -> None:
         assert self._running is not None, "only a running probe finishes"

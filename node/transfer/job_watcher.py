@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from node.runtime.polling import next_poll
 from node.transfer import job_records
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class JobWatcher:
     async def follow_jobs(self) -> None:
         context, groups = self._context, -1
         while True:
-            await asyncio.sleep(POLL_SECONDS)
+            await next_poll(POLL_SECONDS)
             if groups == context.committer.groups:
                 continue
             groups = context.committer.groups

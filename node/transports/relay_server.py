@@ -122,6 +122,10 @@ class RelayServer:
         with closing(self._blobstore.partial(record)) as partial:
             return partial.leaves()
 
+    @property
+    def has_jobs(self) -> bool:
+        return bool(self._jobs)
+
     def tidy(self) -> None:
         """Drop the jobs that nobody polls any more. Call it periodically."""
         oldest = time.monotonic() - FORGOTTEN_SECONDS

@@ -61,14 +61,17 @@ def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
 @contextmanager
 def repeating(action: Callable[[], object], seconds: float, last: Callable[[], object]) -> Iterator[None]:
     """Repeat an action in a thread until the context ends, and then call `last` there. OSError is ignored."""
-    ended = threading.Event()
+    running = threading.Lock()  # waiting for an Event costs more CPU time than the action
+    running.acquire()
 
     def repeat() -> None:
         has_ended = False
         while not has_ended:
-            has_ended = ended.wait(seconds)
-            with suppress(OSError):
+            has_ended = running.acquire(timeout=seconds)
+            try:
                 (last if has_ended else action)()
+            except OSError:
+                continue
 
     thread = threading.Thread(target=repeat, name="attempt", daemon=True)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals are for the main thread
@@ -79,7 +82,7 @@ def repeating(action: Callable[[], object], seconds: float, last: Callable[[], o
     try:
         yield
     finally:
-        ended.set()
+        running.release()
         thread.join(END_SECONDS)
 
 

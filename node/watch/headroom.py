@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.runtime.context import AgentContext
+from node.runtime.polling import next_poll
 from node.watch.threads import in_thread
 from protocol.streams.summary import stream_of
 from storage.blobstore.trash import Trainer
@@ -47,7 +48,7 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
                 backing_up = frozenset(digest for upload in context.backup_uploads for digest in upload)
                 context.post(replace(event, backing_up=backing_up))
         pause_seconds = POLL_SECONDS if places else IDLE_SECONDS
-        await asyncio.sleep(max(pause_seconds, LOOP_FACTOR * listing_seconds))
+        await next_poll(max(pause_seconds, LOOP_FACTOR * listing_seconds))
 
 
 async def tidy_volumes(context: AgentContext, watches: Mapping[str, Watch]) -> None:

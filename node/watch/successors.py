@@ -5,13 +5,13 @@ The watch of a dead attempt ends. Any other watch has a directory that a user re
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.ipc.errors import ApiError
 from node.runtime.context import AgentContext
+from node.runtime.polling import next_poll
 from node.watch import leftovers
 from node.watch.deletions import is_deleted
 from node.watch.registry import Registration
@@ -47,7 +47,7 @@ async def replace_when_deleted(
             outcome = f"is watched again as {new.name}" if new else "is no longer watched"
             message = f"{old.path} {outcome}, because `spore rm` has deleted the snapshots of {old.name}"
             context.report(Report("warning", "watch_deleted", message))
-        await asyncio.sleep(CHECK_SECONDS)
+        await next_poll(CHECK_SECONDS)
 
 
 def _successor(context: AgentContext, watch: Watch) -> Registration | None:

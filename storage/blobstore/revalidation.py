@@ -230,6 +230,11 @@ class Revalidator:
         except WrongBytesError:
             raise StoreError(self.found_damaged(place)) from None
 
+    @property
+    def has_pending(self) -> bool:
+        """Whether `sample_pending` has work. It never blocks."""
+        return bool(self._unsampled)
+
     def sample_pending(self, count: int) -> int:
         """Compare a few chunks of up to `count` queued files whose stat changed. Return the number of files."""
         with self._lock:

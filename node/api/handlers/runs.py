@@ -15,6 +15,7 @@ from node.api.run_history import ProtectionRow, protections_of
 from node.api.stream_rows import StreamRows
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.runs import END_STATES, NOTE_BYTES_MAX, READ_FILES_MAX, SEAT, require_lease_name, require_run_name
+from node.runtime.polling import poll_time
 from node.streams import retiring
 from node.streams.writer import StreamError
 from node.watch.terms import AttemptTerms, Choice
@@ -31,7 +32,8 @@ from storage.snapshots.entries import path_problem
 if TYPE_CHECKING:
     from node.ipc.json_types.runs import Empty, RunCheckpoint, RunDetails, RunRead, RunRow
 
-HOLD_SECONDS = 0.5  # the longest that `run_hold` waits for news
+HOLD_SECONDS = 0.5  # that `run_hold` waits for news
+QUIET_HOLD_SECONDS = 2.0  # while a protected run only prints and logs; anything else ends the wait
 SCAN_SECONDS = 10.0  # that a command's start waits for the first scan
 
 
@@ -219,9 +221,15 @@ class RunsHandler:
 
         Only a new request answers a claim, because the writer may have died while this one waits.
         """
-        leases, until = self.agent.runs, time.monotonic() + HOLD_SECONDS
+        leases = self.agent.runs
+        began = time.monotonic()
         taken_by = await leases.renew(require_lease_name(run), _token(token), stopping)
-        while not (taken_by or (self._notice()["at"] or 0.0) != deadline or time.monotonic() >= until):
+        lease = leases.lease(run)
+        while not taken_by and (self._notice()["at"] or 0.0) == deadline:
+            is_quiet = self.agent.run_monitor.is_quiet(run) and leases.lease(run) == lease and not leases.is_leaving
+            until = poll_time(began, QUIET_HOLD_SECONDS if is_quiet else HOLD_SECONDS)
+            if time.monotonic() >= until:
+                break
             await leases.await_news(until)
             if leases.is_claimed(run):
                 break

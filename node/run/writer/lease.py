@@ -97,7 +97,7 @@ class Lease:
                     self._handle_unreachable_agent(error)
 
     def _renew_on_one_connection(self, stopping: Callable[[], bool]) -> None:
-        """Send one renewal after another. The agent delays each response until it has news, or for half a second.
+        """Send one renewal after another. The agent delays each response until it has news, for up to two seconds.
 
         A preemption notice thus reaches the command without the delay of a polling interval.
         """

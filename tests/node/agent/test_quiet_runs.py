@@ -6,18 +6,23 @@ import asyncio
 import math
 from dataclasses import replace
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from node.agent.run_monitor import RunMonitor, _Followed
+from node.agent.runs import RunLeases
+from node.agent.shutdown import FinalFlush
+from node.api.handlers import runs as run_handlers
 from node.host.batching import BATCH_SECONDS, until_batch
+from node.runtime.polling import poll_time
 from node.streams import retiring
 from node.streams.history import RetiredCounts
 from node.watch.schedule import Schedule
 from protocol.composites import Position, index_name
 from protocol.streams.summary import Summary
 from protocol.values import NO_DIGEST, Batch, Record, Rows
+from tests.support.net import run
 
 SAVED = Summary(line="a", save=1, change=1, checkpoint="last.pt")
 
@@ -83,3 +88,38 @@ def test_a_watched_database_logs_counts_of_its_retired_snapshots(monkeypatch: py
     logged = [call.args[0].message for call in context.report.call_args_list if call.args[0].level == "info"]
     assert len(logged) == 2
     assert "retired: 9 " in logged[1]
+
+
+def test_periodic_tasks_wake_together_and_never_late() -> None:
+    assert {poll_time(100.25, 5.0), poll_time(103.75, 2.0), poll_time(104.0, 1.0), poll_time(104.625, 0.5)} == {105.0}
+
+
+@pytest.mark.parametrize("news", ["save", "takeover", "shutdown"])
+def test_news_ends_the_long_wait_of_a_quiet_writer(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_handlers, "HOLD_SECONDS", 1e-9)
+    monkeypatch.setattr(run_handlers, "QUIET_HOLD_SECONDS", 3600.0)
+    monkeypatch.setattr(RunLeases, "renew", AsyncMock(return_value=""))
+    monkeypatch.setattr(RunLeases, "is_claimed", lambda *_: False)
+    handler = MagicMock()
+    handler._notice.return_value = {"at": None}
+    agent = handler.agent
+    agent.runs = RunLeases(agent)
+    monitor = agent.run_monitor = RunMonitor(agent, agent.runs, MagicMock(), MagicMock())
+    monitor._followed["run"] = _Followed(MagicMock(), 0, quiet_until=math.inf)
+
+    async def body() -> None:
+        hold = asyncio.create_task(run_handlers.RunsHandler.run_hold(handler, "run", "0" * 8, False, 0.0))
+        await asyncio.sleep(0)
+        assert not hold.done()
+        if news == "save":
+            monitor.on_committed([Batch(Rows((snapshot("watch/run", SAVED),)))])
+        elif news == "takeover":
+            lease = agent.core.ctx.current.return_value = control("spore/runs/watch/run")
+            monitor.on_committed([Batch(Rows((lease,)))])
+        else:
+            agent.post.side_effect = InterruptedError  # skips the flush
+            with pytest.raises(InterruptedError):
+                await FinalFlush(agent).leave(1.0, machine_goes=False)
+        await hold
+
+    run(body)

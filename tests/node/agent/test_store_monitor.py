@@ -82,3 +82,23 @@ def test_a_probe_never_returns_a_result_from_before_the_call(monkeypatch: pytest
         assert (await later, root.checks) == ([root.health] * 3, 2)
 
     run(body)
+
+
+def test_all_probes_share_one_thread_even_after_an_unexpected_error() -> None:
+    threads = []
+
+    def check() -> Health:
+        threads.append(threading.current_thread())
+        if len(threads) == 1:
+            raise KeyError("a bug")
+        return Health()
+
+    async def body() -> None:
+        monitor = StoreMonitor(Path("/r"), check)
+        assert (await monitor.probe(GENEROUS_SECONDS)).trouble
+        assert await monitor.probe(GENEROUS_SECONDS) == Health()
+        assert threads[0] is threads[1]
+        monitor.close()
+        await until(lambda: not threads[0].is_alive(), "the thread to end")
+
+    run(body)
