@@ -6,19 +6,21 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from protocol.values import NO_DIGEST, Digest, Hlc, Record, RecordKey
 from protocol.wire.fields import WireError
 from protocol.wire.rows import pack_record, unpack_record
+from storage.manifest.file import PAGE_BYTES
 from storage.manifest.migrations import migrate
 from storage.manifest.rows import RECORD_COLUMNS, Row, record_of
 
-PAGE_BYTES = 4096
+PAGE_SIZES = (4096, PAGE_BYTES)  # in bytes, of all releases; a damaged header does not say which applies
 PAGE_COUNT = slice(28, 32)  # in SQLite's header; with zero, the file's size decides
 SKIP_MAX = 1 << 32  # rows that are skipped at once to get past damaged pages
 _MALFORMED = (ValueError, TypeError, LookupError, AssertionError, WireError)
@@ -34,16 +36,22 @@ class Salvaged:
 
 def salvage(path: Path, scratch: Path | None = None) -> Salvaged:
     """Read a temporary copy below `scratch`, because recovery writes to it. Raises OSError and SchemaTooNewError."""
+    try:
+        return _read_copy(path, scratch, _migrate)
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        readings = [_read_copy(path, scratch, partial(_replace_schema, size)) for size in PAGE_SIZES]
+        found = max(readings, key=lambda each: len(each.records) + len(each.files))
+        found.damage = found.damage or str(error)
+        return found
+
+
+def _read_copy(path: Path, scratch: Path | None, prepare: Callable[[Path], None]) -> Salvaged:
     found = Salvaged()
     with TemporaryDirectory(prefix="spore-manifest-", dir=scratch) as folder:
         copy = shutil.copyfile(path, Path(folder, "copy"))
         with suppress(FileNotFoundError):
             shutil.copyfile(f"{path}-wal", f"{copy}-wal")
-        try:
-            _migrate(copy)
-        except (sqlite3.Error, UnicodeDecodeError) as error:
-            found.damage = str(error)
-            _replace_first_page(copy)
+        prepare(copy)
         with closing(sqlite3.connect(copy)) as connection:
             _read_records(connection, found)
             for order in ("ASC", "DESC"):  # each reads up to the first damaged page
@@ -61,14 +69,20 @@ def _migrate(path: Path) -> None:
         connection.execute("SELECT count(*) FROM sqlite_master")
 
 
-def _replace_first_page(path: Path) -> None:
+def _replace_schema(page_bytes: int, path: Path) -> None:
     """Take the header and the schema from a new manifest. Its tables begin at the same pages."""
     new = path.with_name("new")
-    _migrate(new)
-    page = bytearray(new.read_bytes()[:PAGE_BYTES])
-    page[PAGE_COUNT] = bytes(4)
+    with closing(sqlite3.connect(new, isolation_level=None)) as connection:
+        connection.executescript(f"PRAGMA page_size={page_bytes}; PRAGMA secure_delete=1")  # no text in free pages
+        migrate(connection)
+    content = bytearray(new.read_bytes())
+    content[PAGE_COUNT] = bytes(4)
     with path.open("r+b") as file:
-        file.write(page)
+        for offset in range(0, len(content), page_bytes):
+            page = content[offset : offset + page_bytes]
+            if offset == 0 or b"CREATE " in page:
+                file.seek(offset)
+                file.write(page)
 
 
 def _read_records(connection: sqlite3.Connection, found: Salvaged) -> None:
