@@ -146,6 +146,7 @@ def test_a_part_of_a_kept_index_is_never_removed(holder: Holder) -> None:
     holder.drop([part])
     holder.trash.collect(0)
     assert holder.reads(part)
+    assert holder.trash.admission.keeps(part)  # the store would also keep it, through `named_part`
     holder.drop([index])
     holder.trash.collect(0)
     assert holder.trash_bytes() == 0
