@@ -27,6 +27,7 @@ from protocol.transfers.release import Releases
 from protocol.values import Holding, NodeId, Record, State
 
 PAGE = 500  # records per event: 10 ms of work if none needs attention
+SETTLED_PAGE = 50  # records that are skipped together; one new run changes a page under each of five prefixes
 PAGE_IN_DISORDER = 25  # under-replicated records cost ten times as much; on an isolated node, all are
 FIRST_MS = 15_000  # after boot, so that peers have connected and their pushes have arrived
 SHARE = 5  # wait this many times a sweep's duration; a sweep idles half the time, so it costs a tenth
@@ -118,7 +119,8 @@ class Sweep:
 
     def _read_after(self, key: tuple[str, int, str]) -> None:
         self._after = self.settled.skip(key)
-        self.ctx.emit(Scan(self._op, self._after, self._page, unhurried=True))
+        limit = self._page if self._after == key else min(self._page, 2 * SETTLED_PAGE)  # most gaps are short
+        self.ctx.emit(Scan(self._op, self._after, limit, unhurried=True))
 
     def on_records(self, count: int) -> None:
         """Count newly committed records, to detect a burst."""
@@ -138,7 +140,9 @@ class Sweep:
         if not event.last and event.page:
             last = event.page[-1][0].key
             if self._is_page_settled and not disorder:
-                self.settled.add(self._after, last)
+                for record, _ in reversed(event.page[::-SETTLED_PAGE]):
+                    self.settled.add(self._after, record.key)
+                    self._after = record.key
             self._read_after(last)
             return
         self._running = 0

@@ -56,6 +56,18 @@ def test_a_new_record_has_only_its_surroundings_read(alpha):
     assert len(swept(alpha)) <= PAGE
 
 
+def test_a_new_record_does_not_have_a_whole_scan_repeated():
+    parts = [part(55, position) for position in range(2, 2 * sweep.PAGE + 4, 2)]
+    alpha = Bench().has(*parts, holding("gamma", 55), holding("delta", 55)).boot().connect("beta", "gamma", "delta")
+    swept(alpha)
+    swept(alpha)
+    new = part(55, position=401)
+    alpha.told("beta", new)
+    read = swept(alpha)
+    assert new in read
+    assert len(read) <= sweep.PAGE // 4
+
+
 def test_a_part_that_has_lost_a_copy_is_read_in_every_sweep(alpha):
     held = holding("gamma", 55)
     alpha.told("gamma", held._replace(seq=held.seq + 1, present=False))
