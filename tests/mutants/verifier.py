@@ -120,7 +120,7 @@ COPY_MUTANTS = caught_by(
     HEADING,
     "tests/node/agent/test_verifier_copies.py",
     "node/agent/verifier",
-    ("confirms a changed replica", "holding", "same_file(recorded, signature_of(status)) and ", ""),
+    ("confirms a changed replica", "holding", "is_same and ", ""),
     ("confirms a missing replica", "holding", "context.blobstore.held_among(others)", "others"),
     ("confirms although the probe of the store failed", "holding", "if not trouble:", "if True:"),
     ("confirms although the store failed meanwhile", "holding", "if context.store_trouble():", "if False:"),
