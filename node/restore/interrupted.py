@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from node.watch.attempts import write_of
 from node.watch.checkpoints import is_cut_off, is_usable_without_close
 from node.watch.exclusions import included_below
 from node.watch.mixed_saves import MixedSaves
@@ -13,17 +14,19 @@ from node.watch.save_gate import was_written_last
 from node.watch.save_names import final_path, numbers_in, resembles_save
 from node.watch.saves import SaveFinder
 from node.watch.unclosed import PAUSE_SECONDS, UnclosedFiles
+from protocol.runs.local_files import SETTINGS_ENDINGS, SOURCE_ENDINGS, Attempt
 from storage.snapshots.listing import Listing
 
 
-def interrupted_save(root: str, listing: Listing, killed_at: float | None) -> list[str]:
+def interrupted_save(root: str, listing: Listing, killed_at: float | None, attempt: Attempt) -> list[str]:
     """Return all paths of the last save if it seems unfinished, so that no program gets a part of it.
 
     `killed_at` is the Unix time at which `spore run` was killed, if it was. It could then not record the open files.
     """
     record = UnclosedFiles.read(root)
-    finder = SaveFinder(root, listing, {*record.continuous(), *listing.index.continuous})
     files = [path for path, entry in included_below(root) if entry.is_file(follow_symlinks=False)]
+    edited = [path for path in files if _is_later_edit(root, path, listing, attempt)]
+    finder = SaveFinder(root, listing, {*record.continuous(), *listing.index.continuous, *edited})
     # A temporary file is no part of the save that it was going to replace.
     comparable = [path for path in files if final_path(name_of(path)) == name_of(path) and finder.predecessors(path)]
     saves = list(finder.saves_among(comparable))
@@ -49,3 +52,13 @@ def interrupted_save(root: str, listing: Listing, killed_at: float | None) -> li
             latest = half.files = {path: Path(root, path).lstat() for path in files if is_within(path, half.folder)}
     may_lack_files = was_aborted or (killed_at and killed_at < save.mtime + PAUSE_SECONDS)
     return save.paths if may_lack_files and finder.missing_file(replace(save, files=latest)) else []
+
+
+def _is_later_edit(root: str, path: str, listing: Listing, attempt: Attempt) -> bool:
+    """Whether a file was edited after the attempt. It must neither hide the last save nor be set aside with it."""
+    is_editable = path.endswith(SOURCE_ENDINGS + SETTINGS_ENDINGS) or not resembles_save(path)
+    listed = listing.get(path)
+    if listed is None or not is_editable:
+        return False
+    write = write_of(Path(root, path).lstat())
+    return write.modified_ns != listed.mtime_ns and not attempt.covers(write)

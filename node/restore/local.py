@@ -52,7 +52,7 @@ class LocalData:
         was_judged = label.ended_ns and not directory.is_remembered  # by the attempt's last flush
         if remembered.continues and remembered.attempt and not was_judged:
             killed_at = None if label.ended_ns else remembered.attempt.ended_ns / 1e9
-            for path in interrupted_save(root, listing, killed_at):
+            for path in interrupted_save(root, listing, killed_at, remembered.attempt):
                 by_path[path] = Found(path, step=None, whole=False, saved_ns=0)
         snapshot = Snapshot(
             checkpoints=tuple(listing.index.checkpoints),

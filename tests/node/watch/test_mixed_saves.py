@@ -10,6 +10,7 @@ import pytest
 from node.restore.interrupted import interrupted_save
 from node.watch import save_gate
 from node.watch.unclosed import Mark
+from protocol.runs.local_files import Attempt
 from tests.node.watch.test_run_moments import NEW, OLD, Run
 from tests.support.trees import write
 
@@ -71,7 +72,7 @@ def test_a_killed_save_goes_back_as_a_whole(run, names, gap_seconds, count, mark
     save(run, 3, names, gap_seconds)
     paths = save(run, 4, names[:count], gap_seconds)
     run.mark(paths[-1], mark)
-    assert set(interrupted_save(str(run.top), run.listing, None)) == set(map(unit, paths))
+    assert set(interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))) == set(map(unit, paths))
     run.update(ended=True)
     assert run.files() == whole(3, names) | kept(paths[:1])
 
@@ -116,7 +117,7 @@ def test_files_that_are_saved_at_different_times_do_not_wait_for_each_other(run,
 def test_a_model_is_whole_without_its_occasional_copy(run, names):
     save(run, 3, names)
     run.mark(save(run, 4, names[:1])[0], Mark.LAST)
-    assert not interrupted_save(str(run.top), run.listing, None)
+    assert not interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))
     assert not run.update(ended=True).pending
 
 

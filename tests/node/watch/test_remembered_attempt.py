@@ -136,3 +136,11 @@ def test_an_unclosed_file_is_known_with_another_inode(tmp_path: Path) -> None:
 def test_a_node_that_knows_the_killed_attempt_keeps_only_a_whole_save(tmp_path: Path, saved, set_aside) -> None:
     with patch("protocol.runs.local_files.best_informed", lambda _, known, __: replace(known, is_remembered=False)):
         assert Volume(tmp_path, saved=saved).restore() == set_aside
+
+
+@pytest.mark.parametrize("edited", ["train.py", "model.py", "config.yaml"])
+@pytest.mark.parametrize(("saved", "set_aside"), [(SAVED, []), ({"optimizer.bin": RAW_NEW[:3000]}, ["optimizer.bin"])])
+def test_a_correction_after_a_kill_is_no_part_of_the_last_save(tmp_path: Path, edited: str, saved, set_aside) -> None:
+    volume = Volume(tmp_path, STORED | {edited: b"# wrong\n" * 400}, saved)
+    write(volume.folder / edited, b"# right\n" * 100)
+    assert volume.restore() == set_aside
