@@ -313,8 +313,8 @@ class Connection:
         """Turn an exception in the block into an error response to the client. A cancelled request gets none."""
         try:
             yield
-        except ConnectionError:
-            pass  # the client has disconnected, which `serve` notices
+        except ConnectionError as error:  # usually the client's, so it is not logged; otherwise the client is waiting
+            self._refuse(request_id, ApiError(f"the request was interrupted: {error!r}", code=code_of(error)))
         except ApiError as error:
             self._refuse(request_id, error)
         except (InvalidNameError, InvalidQueryError) as error:

@@ -171,3 +171,14 @@ def test_the_client_is_identified_by_its_peer_credentials(tmp_path: Path) -> Non
         assert "error" not in await talk.ask(id=1, do="revoke", node="node-b")
 
     run(tmp_path, body)  # the default is SO_PEERCRED, and the test runs as the owner
+
+
+def test_a_handlers_own_connection_error_is_answered(tmp_path: Path) -> None:
+    async def body(world: World) -> None:
+        world.api.fault = ConnectionAbortedError("the mount is gone")
+        talk = await world.talk()
+        talk.writer.write(b'{"id":1,"do":"status"}\n')
+        talk.writer.write_eof()
+        assert "the mount is gone" in (await talk.answer())["error"]
+
+    run(tmp_path, body)
