@@ -47,10 +47,11 @@ class SpaceBudget:
         share = 1 - access.cap_percent / 100 if os.stat(there).st_dev == access.capped_device else 0
         self._floor = access.free_bytes_min
         self._floor_of_large = max(self._floor, int((self._free + used) * share))
+        self._has_size = disk.f_blocks > 0  # some FUSE mounts report none
 
     def take(self, size: int, file_bytes: int) -> None:
         floor = self._floor_of_large if file_bytes > SMALL_BYTES else self._floor
-        if self._free - size < floor:
+        if self._has_size and self._free - size < floor:
             raise OSError(errno.ENOSPC, f"there is no space for it: {floor >> 20:,} MiB of that disk must stay free")
         self._free -= size + -size % BLOCK_BYTES
 

@@ -265,3 +265,10 @@ def test_a_released_endpoint_and_its_ledger_keep_working(places: Places, monkeyp
     (here / "old").unlink()
     mirrored(here, write(there, {"out": "/scratch"}))
     assert read(there).keys() == {"a", "sparse", "out"}
+
+
+def test_a_file_system_that_reports_no_size_is_not_full(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+    here, there = places
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((512, 512, 0, 0, 0, 0, 0, 0, 0, 255)))
+    assert mirrored(write(here, {"a": b"one"}), there).outcome.left == {}
+    assert read(there) == {"a": b"one"}
