@@ -265,7 +265,7 @@ class Session:
             else:
                 self._send(sock, head, request.body)
         response = Response(incoming, request.method)
-        if request.receive is not None and response.status in (200, 206):
+        if request.receive is not None and 200 <= response.status < 300:
             request.receive(response)
         if len(content := response.read(ANSWER_BYTES_MAX)) > ANSWER_BYTES_MAX:
             raise BucketError(f"{self._dialect.named(request.key)}: the store's response is too long")

@@ -282,3 +282,11 @@ def test_parts_keep_the_limits_of_s3_and_cover_everything(size: int) -> None:
     assert len(parts) <= 9_990
     assert all(5 << 20 <= count <= 5 * 10**9 for _, count in parts[:-1])
     assert [first for first, _ in parts] + [size] == [0] + [first + count for first, count in parts]
+
+
+@pytest.mark.parametrize("status", [203, 204])
+def test_a_success_without_the_content_is_no_download(store: Store, bucket: Bucket, status: int) -> None:
+    info = bucket.put("a", b"content")
+    store.gate.fail(1, Reply(status))
+    with pytest.raises(BucketError, match="cannot be read"):
+        bucket.read(info, bytes)
