@@ -97,7 +97,8 @@ class DownloadPath:
             raise TransferError(
                 f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE
             )
-        os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
+        with suppress(OSError):  # some file systems refuse; the next transfer then compares the content
+            os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
         source = temp_file or f"/proc/self/fd/{descriptor}"
         with suppress(OSError):  # the name exists, or the file system has no hard links

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import heapq
 import json
 import os
@@ -14,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from node.mirror.endpoint.access import READ, Access, is_ours
-from node.mirror.endpoint.disk import has_writer, is_settled
+from node.mirror.endpoint.disk import has_writer, is_settled, pieces
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC, database_of
 from node.transfer.jobs import SHARED, TransferError
 from node.transfer.partition import Entry
@@ -121,7 +122,7 @@ def opened(path: str, access: Access) -> FileSource:
                 f"{path} is a database in use; `spore put` takes a consistent snapshot", Code.FILE_IN_USE
             )
         if has_writer(descriptor):  # a write through a memory map may leave the stat as it is
-            source.version += f"-{os.urandom(8).hex()}"
+            source.version += f"-{_content_hash(descriptor, source.size)}"
         for _ in range(SETTLE_POLLS):
             if is_settled(source.status):
                 break
@@ -130,6 +131,13 @@ def opened(path: str, access: Access) -> FileSource:
         os.close(descriptor)
         raise
     return source
+
+
+def _content_hash(descriptor: int, size: int) -> str:
+    hasher = hashlib.sha256()
+    for piece in pieces(descriptor, 0, size):
+        hasher.update(piece)
+    return hasher.hexdigest()[:16]
 
 
 def belongs_to_database_in_use(descriptor: int, path: str) -> bool:

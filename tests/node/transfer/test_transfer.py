@@ -1,5 +1,6 @@
 """`spore transfer` in the user's own process: results, reports, and protection against malicious keys."""
 
+import errno
 import json
 import mmap
 import os
@@ -10,13 +11,16 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from node.mirror.endpoint.access import login_access
 from node.objectstore.locations import read_location
+from node.objectstore.values import Info
 from node.transfer import upload_dir
 from node.transfer.directions import FromFolder
+from node.transfer.download_dir import DownloadPath
 from node.transfer.jobs import TransferJob
 from node.transfer.local import download
 from node.transfer.partition import Entry
@@ -366,3 +370,23 @@ def test_a_write_through_a_memory_map_is_sent(store: Store, url: str, tmp_path: 
         array[:] = b"new"
     moved(store, tmp_path, url)
     assert store.contents(url) == {"array": b"new"}
+
+
+def test_nodes_agree_on_the_version_of_a_file_with_a_writer(tmp_path: Path) -> None:
+    """They find a shared or an interrupted upload by it."""
+    path = fill(tmp_path, {"array": b"000"}) / "array"
+    versions = set()
+    with path.open("r+b"):
+        for _ in range(2):
+            with closing(upload_dir.opened(str(path), login_access())) as source:
+                versions.add(source.version)
+    assert len(versions) == 1
+
+
+def test_a_download_is_published_where_times_cannot_be_set(tmp_path: Path) -> None:
+    with closing(DownloadPath(str(tmp_path), "a", login_access(), make=True)) as target:
+        descriptor, name = target.temp_file()
+        with open(descriptor, "wb", buffering=0) as file, patch("os.utime", side_effect=OSError(errno.EPERM, "")):
+            file.write(b"one")
+            target.publish(descriptor, target.folder, name, Info("a", 3, "etag"), overwrite=False)
+    assert contents_of(tmp_path) == {"a": b"one"}
