@@ -42,10 +42,14 @@ def play(prefix: Path, tasks: str, **variables: object) -> subprocess.CompletedP
     return subprocess.run(command, cwd=prefix, input="", capture_output=True, text=True, check=False)
 
 
-def test_a_stopped_agent_does_not_count_as_drained(prefix: Path) -> None:
+@pytest.mark.root
+def test_a_stopped_agent_is_started_and_does_not_count_as_drained_if_that_fails(prefix: Path) -> None:
+    script = prefix.parent / "spot/spore-spot.sh"
+    script.parent.mkdir()
+    script.write_text('#!/bin/sh\necho "cannot $1"; exit 1\n')
     done = play(prefix, "drain")
     assert done.returncode != 0
-    assert "delta was not drained" in done.stdout
+    assert "cannot start" in done.stdout
 
 
 @pytest.mark.soak

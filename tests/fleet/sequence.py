@@ -292,6 +292,7 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
 def a_removed_node_is_not_expected_any_more(fleet: Fleet) -> None:
     """Also changes the issuers, so the final site.yml run must move the CA key."""
     identity = fleet.host("delta").root / "var/lib/spore/identity"
+    fleet.on("delta", "systemctl stop spore.service")  # the playbook starts it for the drain
     for typed, _ in fleet.follow("Removing a node"):
         if "remove.yml" in typed:
             assert not identity.exists()
