@@ -268,7 +268,7 @@ class Oracle(retention.History):
             for item in message.parcels:
                 self._check_record(node, peer, item.record)
             if self.fleet.host(peer).excluded and not message.answers:
-                self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync", Failure.WASTE)
+                self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
 
     def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
         """Check that the rows that a node sends are committed and true, and count each record's gossip hops."""
