@@ -100,5 +100,7 @@ class Admission:
 
     def is_erased(self, record: Record) -> bool:
         """Whether a user has erased a record's name or its run."""
-        name = called(record.name)
-        return record.hlc <= max(self.erased.get(name, -1), self.erased.get(run_of(name), -1))
+        return record.hlc <= self.erased_until(called(record.name))
+
+    def erased_until(self, name: str) -> Hlc:
+        return max(self.erased.get(name, -1), self.erased.get(run_of(name), -1))

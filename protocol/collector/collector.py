@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from protocol.clock import stamp_ms
 from protocol.collector import margins
 from protocol.collector.admission import Admission
 from protocol.collector.contents import TrashContents
 from protocol.collector.entries import MS_NS, TrashEntry, TrashReason, group_prefix
 from protocol.collector.snapshots import ManifestRows, TrashedSnapshot
 from protocol.collector.thinning import levels, removal_order
+from protocol.composites import EPOCH_RECORDS_MAX
+from protocol.names import INDEX_KIND
 from protocol.values import Digest, NodeId
 
 
@@ -76,8 +79,15 @@ class Collector:
         """Remove the snapshots and parts of a name in `admission.erased`, and these versions of it."""
         self._remove_unwanted()
         prefix = group_prefix(name)
-        self._remove_all(entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefix))
-        self._remove_all(versions)
+        parts = [entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefix)]
+        if parts and self._is_written_again(name):  # a part has no record here, so a late one may be the new run's
+            erased_ms = stamp_ms(self.admission.erased_until(name))
+            parts = [entry for entry in parts if entry.at_ns // MS_NS <= erased_ms]
+        self._remove_all([*parts, *versions])
+
+    def _is_written_again(self, name: str) -> bool:
+        indexes = self._catalog.below(f"{INDEX_KIND}/{name}", EPOCH_RECORDS_MAX) if self._catalog else ()
+        return not all(map(self.admission.is_erased, indexes))
 
     def empty(self, run: str, spared: Iterable[str]) -> None:
         """Remove the snapshots and parts that a run has here now. Unlike an erasure, this affects no later ones."""

@@ -68,7 +68,7 @@ SCOPE_MUTANTS = caught_by(
         "[TrashReason.PART] if entry.group.startswith(prefix)",
         "[TrashReason.PART]",
     ),
-    ("erases later saves", "admission", "return record.hlc <= max(", "return 0 <= max("),
+    ("erases later saves", "admission", "return record.hlc <= self.", "return 0 <= self."),
     ("drops other nodes' saves of a local run", "admission", "record.origin == self._node and ", ""),
     ("drops a named part for lack of room", "admission", "if record.digest in self._contents.named:", "if False:"),
     ("thins different saves", "snapshots", " {stated.get('save')} {stated.get('change')}", ""),

@@ -352,3 +352,16 @@ def test_saves_that_are_retired_together_are_all_kept(holder: Holder) -> None:
     saves = [holder.save() for _ in range(3)]
     holder.drop([record for save in saves for record in save])
     assert holder.restorable() == saves
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_repeated_erasure_keeps_the_unindexed_parts_of_a_later_run(holder: Holder, is_reused: bool) -> None:
+    [erased] = holder.drop([holder.part()])
+    holder.now_ms += HOUR_MS
+    [late] = holder.drop([holder.part()])
+    if is_reused:
+        holder.save()
+    holder.restart()
+    holder.trash.erase("watch/run", erased.hlc)
+    assert not holder.reads(erased)
+    assert holder.reads(late) == is_reused
