@@ -31,7 +31,7 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage
-from protocol.names import called, is_composite
+from protocol.names import called, folder_name, is_composite
 from protocol.placement import backup
 from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
 from protocol.retention import erasure
@@ -146,10 +146,19 @@ class Uploads:
         if not erasure.is_dropped(view, name, record.hlc):
             raise BucketError(f"the cluster still keeps a version of {name}")
         await self.sending.run(partial(erase_versions, await self.sending.open(), name, path, record.hlc))
+        self._recheck(name)
         for stream in erasure.streams_of(view.ctx, name):
             await StreamCopier(self.context, stream, self.sending.target, self.sending.run).erase()
         if age_ms(record.hlc, self.context.now_ms()) > LATE_UPLOAD_MS:
             self.cache.add(self.key, record.key)
+
+    def _recheck(self, name: str) -> None:
+        """Look for a name's newest version again. A deletion has no condition, so it may have hit a new upload."""
+        versions = self.context.manifest.versions
+        for newest in (*versions(name)[:1], *versions(folder_name(name))[:1]):
+            is_expected = newest.state is State.LIVE and (self.live or self.has(newest))
+            if is_expected and (item := self._item(newest)):
+                item.asked_at = item.asked_at or time.monotonic()
 
     def rescan_soon(self) -> None:
         self._rescan_requested.set()
