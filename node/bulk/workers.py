@@ -31,11 +31,11 @@ class Workers(Generic[Task]):
         with self._changed:
             if self._closed:
                 return False
+            if self._idle <= len(self._queue) and self._threads < self._threads_max:
+                threading.Thread(target=self._work, name=self._name, daemon=True).start()  # raises at the host's limit
+                self._threads += 1
             self._queue.append(task)
             self._changed.notify()
-            if self._idle < len(self._queue) and self._threads < self._threads_max:
-                self._threads += 1
-                threading.Thread(target=self._work, name=self._name, daemon=True).start()
             return True
 
     def close(self) -> None:

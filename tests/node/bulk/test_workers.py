@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import patch
+
+import pytest
 
 from node.bulk.workers import Workers
 
@@ -44,3 +47,13 @@ def test_tasks_queued_before_close_run_and_later_ones_do_not() -> None:
     go.set()
     assert workers.wait(GENEROUS_SECONDS)
     assert done == [0, 1, 2, 3, 4]
+
+
+def test_a_thread_that_cannot_start_takes_no_slot() -> None:
+    performed: list[int] = []
+    workers = Workers("test", 1, performed.append)
+    with patch.object(threading.Thread, "start", side_effect=RuntimeError), pytest.raises(RuntimeError):
+        workers.add(1)
+    workers.close()
+    assert workers.wait(0)
+    assert performed == []
