@@ -221,6 +221,11 @@ def _ask_issuers(
             return _ask_at(issuer, address, token, question, clock)
         except IssuerRequestError as error:
             problems.append(str(error))
+            if address.startswith("127."):  # `spore init` falls back to loopback without a default route
+                problems.append(
+                    f"if {issuer} is another machine, run `spore config set hosts.{issuer}.address HOST` and "
+                    "`spore restart` there, and invite again"
+                )
         except JoinError as error:
             if error.final:
                 raise

@@ -65,6 +65,10 @@ class Flush:
                 return why
             if not has_announced_wait:
                 self.say(f"waiting until {name} is safe: {why}")
+                self.say(
+                    f"this wait ends at the latest after {self.patience_seconds:g} s without upload progress "
+                    "(--safe-wait), or on Ctrl-C in a terminal; unsent saves then stay only on this disk"
+                )
             has_announced_wait = True
             time.sleep(max(0.0, began + SECONDS_MIN - time.monotonic()))
 

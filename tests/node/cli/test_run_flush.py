@@ -32,6 +32,8 @@ def test_the_flush_outlasts_its_patience_only_for_an_upload_that_may_be_its_own(
         return {"durable": is_durable, "why": "", "pending": pending}
 
     monkeypatch.setattr(flush, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
-    last = flush.Flush(Ending(0, False, False), SimpleNamespace(notice=None), 60, False, ask, lambda text: None)
+    said = []
+    last = flush.Flush(Ending(0, False, False), SimpleNamespace(notice=None), 60, False, ask, said.append)
     assert last.run({tmp_path: "run7"})
     assert (clock.now > UPLOAD_SECONDS) == waits_for_upload
+    assert "after 60 s without upload progress (--safe-wait), or on Ctrl-C" in said[1]

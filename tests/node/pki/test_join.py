@@ -88,6 +88,7 @@ def test_the_next_address_of_a_token_is_tried_when_one_is_dead(a: Identity, tmp_
             await join(issuer.token(addresses=[free, issuer.address]), tmp_path / "b")
             message = await refused(issuer.token(addresses=[free]), tmp_path / "c")
             assert f"cannot join: {free} cannot be reached: Connection refused" in message
+            assert "`spore config set hosts.a.address HOST`" in message
 
     run(story)
 
