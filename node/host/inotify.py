@@ -72,6 +72,8 @@ class Inotify:
             except BlockingIOError:
                 break
             events += _decode(buffer)
+            if len(buffer) < READ_BYTES // 2:  # the kernel returns all events that fit
+                break
         return events
 
     def close(self) -> None:

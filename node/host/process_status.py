@@ -32,7 +32,7 @@ _PIDFD_INFO = struct.Struct("Q52xi")  # the mask of valid fields, and the wait s
 
 def stat_fields(pid: int) -> list[bytes]:
     """Return /proc/PID/stat from its third field, because the second may contain anything; see proc_pid_stat(5)."""
-    with open(f"/proc/{pid}/stat", "rb") as file:
+    with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
         return file.read().rpartition(b")")[2].split()
 
 

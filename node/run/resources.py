@@ -36,6 +36,7 @@ class Resources:
         self.cleanup.callback(self.inputs.close)
         self.locks = DirectoryLocks(self.cleanup)
         self.watches = RunWatches(self.agent, self.cleanup)
+        self.supervisor.on_wake = self.watches.note_alive
         self.ownership = Ownership(self.agent, self.watches, self.supervisor)
         self.other_ranks = OtherRanks(address_of(options.name, launch.host, options.folder), launch.wrappers - 1)
         self.recorder = Recorder(None, self.supervisor.agents, say)

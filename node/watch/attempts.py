@@ -13,7 +13,6 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -24,7 +23,7 @@ from protocol.runs.local_files import Attempt, Write
 from storage.portable.walk import files_below, ignore_error
 
 FOLDER = "attempts"
-TOUCH_SECONDS = 0.05  # a file from this last moment of a killed attempt counts as another program's
+TOUCH_SECONDS = 1.0  # besides the supervisor's calls, which follow the command's writes
 END_SECONDS = 5.0  # a hung mount must not delay the attempt's end for longer
 RECORDS_MAX = 256  # as many as the registry has inactive directories
 
@@ -36,13 +35,22 @@ def _record_of(directory: Path, name: str, folder: Path | str) -> Path:
 
 
 @contextmanager
-def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
+def recording(directory: Path, name: str, folder: Path) -> Iterator[Callable[[], None]]:
     """Record an attempt in a restored directory for as long as the context lasts, and delete the oldest records.
 
     If the data directory is not writable, there is no record, and the attempt runs all the same. The record lets a
     restarted agent tell the attempt's own saves from files that were put there later.
+
+    Call the yielded function after each write, because a later file of a killed attempt counts as another program's.
     """
     record = _record_of(directory, name, folder)
+    file = None
+
+    def touch() -> None:
+        if file is not None and not file.closed:
+            with suppress(OSError):
+                os.utime(file.fileno())
+
     with ExitStack() as stack:
         with suppress(OSError):
             record.parent.mkdir(exist_ok=True)
@@ -50,12 +58,11 @@ def recording(directory: Path, name: str, folder: Path) -> Iterator[None]:
             started_ns = record.stat().st_mtime_ns  # by the clock that file times come from
             replace_file(record, b"%d" % started_ns, mode=0o644)
             file = stack.enter_context(record.open("rb"))
-            touch = partial(os.utime, file.fileno())
             stack.enter_context(repeating(touch, TOUCH_SECONDS, touch))
             fcntl.flock(file, fcntl.LOCK_SH)  # see `is_live`
             for old in sorted(record.parent.iterdir(), key=os.path.getmtime)[:-RECORDS_MAX]:
                 old.unlink()
-        yield
+        yield touch
 
 
 @contextmanager

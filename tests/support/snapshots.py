@@ -77,7 +77,7 @@ class Watched:
     def paths(self) -> set[str]:
         return {entry.path for entry in self.listing.below() if entry.type != "d"}
 
-    def attempt(self) -> AbstractContextManager[None]:
+    def attempt(self) -> AbstractContextManager[object]:
         """Count what is written to `top` in this context as the work of `spore run`."""
         return recording(self.top.parent, "run", self.top)
 

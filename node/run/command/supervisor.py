@@ -115,6 +115,7 @@ class Supervisor:
         self.folders = folders
         self._globs = globs
         self._on_stop = on_stop
+        self.on_wake: Callable[[], None] = lambda: None  # called in each round, and thus after the command's writes
         self._monitors: list[KillMonitor] = []
         self.agents: set[int] = set()  # children that are agents or relays, and so not part of the command
         self.stopping = False  # whether the command was asked to stop
@@ -224,6 +225,7 @@ class Supervisor:
         if notice.kill_at is not None and time.time() >= notice.kill_at:
             send_signal(SIGKILL, self._roots(ProcessTree()))
         self._reap()
+        self.on_wake()
 
     def _receive_signals_or_sleep(self) -> None:
         """Handle the pending signals. If none is pending, wait briefly, while the monitors follow the writes."""

@@ -77,7 +77,7 @@ class WriteEvents:
             self._inotify.close()
 
     def read(self) -> Iterator[tuple[str, Event]]:
-        """Yield the queued events with their paths.
+        """Yield the queued events with their paths, apart from those that only extend a log.
 
         The kill monitor uses the order to tell a file that its writer closed from one that a kill closed. New
         directories are watched here, because a save often creates its own.
@@ -94,8 +94,9 @@ class WriteEvents:
             if watch not in self._folders:
                 continue
             path = joined(self._folders[watch], name)
-            if not _is_logging(path, mask):
-                self._changed_at = time.monotonic()
+            if _is_logging(path, mask):
+                continue
+            self._changed_at = time.monotonic()
             if mask & REMOVALS:
                 continue
             if mask & inotify.IN_ISDIR:

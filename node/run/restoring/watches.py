@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,12 @@ class RunWatches:
         self.names: dict[Path, str] = {}  # of all watches that the attempt has begun, also after `end`
         self._agent = agent
         self._cleanup = cleanup
+        self._touches: list[Callable[[], None]] = []
+
+    def note_alive(self) -> None:
+        """Record that all writes until now are this attempt's."""
+        for touch in self._touches:
+            touch()
 
     def end_leftovers(self, options: Options) -> None:
         """End the watches that a killed or unsafe attempt of this run has left, because a restore follows.
@@ -45,7 +51,8 @@ class RunWatches:
         retention.
         """
         # A local record of the attempt's start and end tells its writes from those that another program makes later.
-        self._cleanup.enter_context(recording(self._agent.directory, name, folder))
+        touch = self._cleanup.enter_context(recording(self._agent.directory, name, folder))
+        self._touches.append(touch)
         announce = partial(
             self._agent.ask_if_supported,
             "run_attempt",

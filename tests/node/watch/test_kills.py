@@ -151,3 +151,23 @@ def test_a_file_that_stays_open_becomes_continuous(tmp_path: Path, name: str, op
     files.record_write(name, is_creation=False, suspects={})
     files.open[name].opened_at -= open_seconds
     assert files.is_continuous(files.open[name]) == is_continuous
+
+
+RECORDED = """
+import pathlib, sys
+from node.run.command.supervisor import Supervisor
+from node.watch import attempts
+attempts.TOUCH_SECONDS = 3600
+folder = pathlib.Path.cwd()
+supervisor = Supervisor(None, print, [folder])
+with attempts.recording(folder.parent, "run", folder) as supervisor.on_wake:
+    supervisor.run(["/bin/sh", "-c", "sleep 0.1; echo 1 >step-1.pt; sleep 0.1"], {"PATH": "/bin"}, lambda: None)
+    attempt = attempts.last_attempt(folder.parent, "run", folder)
+    print(attempt.covers(attempts.write_of((folder / "step-1.pt").stat())))
+"""
+
+
+def test_the_record_of_an_attempt_covers_its_writes_before_it_ends(tmp_path: Path) -> None:
+    (tmp_path / "outputs").mkdir()
+    command = [sys.executable, "-c", RECORDED]
+    assert subprocess.check_output(command, cwd=tmp_path / "outputs", env={"PYTHONPATH": str(ROOT)}) == b"True\n"
