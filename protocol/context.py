@@ -413,7 +413,3 @@ class Context:
 
 def _bytes_of(batch: Batch) -> list[Digest]:
     return [r.digest for r in batch.rows.records if r.state is State.LIVE] + [p.digest for p in batch.places]
-
-
-def live(records: Iterable[Record]) -> list[Record]:
-    return [record for record in records if record.state is State.LIVE]

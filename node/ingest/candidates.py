@@ -43,9 +43,6 @@ class Candidates:
     def __len__(self) -> int:
         return len(self._now) + len(self._later) + len(self._in_hand)
 
-    def __contains__(self, path: str) -> bool:
-        return path in self._now or path in self._later or path in self._in_hand
-
     def __iter__(self) -> Iterator[str]:
         return iter([*self._in_hand, *self._now, *self._later])
 

@@ -122,6 +122,3 @@ class PendingEntries:
     def __contains__(self, key: RecordKey) -> bool:
         with self._lock:
             return key in self._ids
-
-    def __len__(self) -> int:
-        return len(self._ids)

@@ -48,10 +48,6 @@ class StreamWriter:
         """The newest snapshot that this writer has committed or continues."""
         return self.state.head
 
-    def reuse(self, digest: Digest) -> bool:
-        """Whether the next snapshot may need this digest without `add`."""
-        return self.state.reuse(digest)
-
     def lost(self) -> list[Digest]:
         """Return the newest snapshot's parts that must be added again. Raises MissingPartsError if it was retired."""
         return self.state.lost()

@@ -656,9 +656,6 @@ class Outbound:
         """Return the peers with an open offer."""
         return {peer for peer, lane in self.lanes.items() if lane.offers}
 
-    def busy(self) -> bool:
-        return any(lane.offers or lane.small or lane.large for lane in self.lanes.values())
-
     def _fail(self, peer: NodeId, transfer: int, why: str) -> None:
         offer = self._close(peer, transfer)
         if offer is None:

@@ -316,9 +316,6 @@ class ArchiveFile:
                 raise WrongBytesError(f"the archive ends {left} bytes early")
             done += count
 
-    def part(self, size: int, offset: int) -> Path | None:
-        return None
-
 
 def remove_tree(folder: Path) -> None:
     """Delete a directory that the agent owns, if it exists. Raises OSError."""
