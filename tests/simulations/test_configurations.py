@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from protocol.events import Declare
+from protocol.gossip.config_history import CONFIGS
 from simulations.workloads.configurations import Configurations
 from simulations.workloads.fleets import Shape, generate_fleet
 from simulations.workloads.options import Options
@@ -95,3 +96,15 @@ def test_concurrent_applies_with_partitions_converge() -> None:
 @pytest.mark.parametrize("first", sampled(range(0, 1000, 50)))
 def test_a_thousand_seeds_of_concurrent_applies_converge(first: int) -> None:
     assert sum(map(concurrent_applies, range(first, first + 50))) > 0
+
+
+def test_an_issuer_publishes_its_installed_version_again_if_no_manifest_has_it() -> None:
+    world, configurations = started(4, seed=1, domains=2)
+    issuer = world.nodes["node-00"]
+    version = configurations.installed[issuer.name] = configurations.apply(issuer)
+    issuer.crash(power=True)
+    assert not issuer.disk.catalog.below(CONFIGS, 1)
+    configurations.restart(issuer)
+    wait(world, 10_000)
+    assert configurations.installed == dict.fromkeys(world.nodes, version)
+    assert issuer.disk.catalog.below(f"{CONFIGS}/again", 1)

@@ -32,3 +32,13 @@ def test_the_private_files_and_directories_of_a_peer_are_used_in_place(tmp_path:
             assert len(whole(blob)) == record.size
     assert second.blobstore.unlink(places) == ()
     assert not any((first.root / place.path).exists() for place in places)
+
+
+def test_a_link_to_a_peers_private_copy_outlives_that_copy(tmp_path: Path) -> None:
+    first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
+    first.publish(first.arrive(OLD))
+    assert second.blobstore.of_root_peers(record_of(OLD).digest) is None
+    [(_, moved)] = first.publish(first.arrive(NEW)).moved
+    assert second.blobstore.of_root_peers(moved.digest) is not None
+    (first.root / moved.path).unlink()
+    assert second.read(moved.digest) == OLD

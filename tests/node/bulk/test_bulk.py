@@ -178,6 +178,20 @@ def at_read(blobs: FakeBlobs, number: int, deed: Callable[[], None]) -> None:
     blobs.open_blob = opened  # type: ignore[method-assign]
 
 
+def test_an_unreadable_small_artifact_does_not_affect_its_neighbours(a: Node, b: Node) -> None:
+    first, unreadable, last = (a.blobs.hold(content_of(1_000, seed)) for seed in range(3))
+
+    def fail() -> None:
+        raise OSError("the disk failed")
+
+    at_read(a.blobs, 2, fail)
+    push(a, b, 1, parcels([first, unreadable, last]))
+    assert a.heard.upload_end().error == ""
+    arrived = b.heard.arrival()
+    assert arrived.complete == (first, last)
+    assert list(fails(arrived)) == [unreadable.digest]
+
+
 def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: Node, b: Node) -> None:
     changing, steady = a.blobs.hold(content_of(8 * MIB, 1)), a.blobs.hold(content_of(2 * MIB, 2))
 

@@ -1,6 +1,7 @@
 """Tests the format checks of checkpoint files, including malformed and hostile input."""
 
 import pickle
+from collections import OrderedDict, deque
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
@@ -152,3 +153,13 @@ def test_random_bytes_raise_only_damaged_errors(
         damage_of(path.with_suffix(ending), len(content))
     if content.startswith(b":W&B"):
         has_exit_record(path.with_suffix(".pt"), len(content))
+
+
+class _StorageInfo:
+    def __init__(self, relative_path: str) -> None:
+        self.relative_path, self.offset, self.length = relative_path, 3, 4
+
+
+def test_shards_are_found_inside_containers_of_unknown_classes() -> None:
+    content = pickle.dumps([OrderedDict(key=_StorageInfo("a")), deque([_StorageInfo("b")])])
+    assert pickles.shards(content) == {"a": 7, "b": 7}

@@ -9,6 +9,7 @@ import pytest
 import spore
 from node.dbsearch.copies import _answer
 from node.dbsearch.queries import QueryResult, RowQuery
+from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import continues, sample
 from node.ingest.sqlite.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
 
@@ -80,3 +81,10 @@ def test_the_client_still_compares_ordinary_indexes_with_their_tables(tmp_path: 
     wrong = f"{EDIT} UPDATE sqlite_master SET sql = replace(sql, 'other(a)', 'other(b)');"
     source = database(tmp_path / "games.db", SCHEMAS["collation"] + other, wrong)
     assert spore.check_database(source).problems == ("row 1 missing from index by_a",)
+
+
+def test_a_stub_collation_compares_by_code_point(tmp_path: Path) -> None:
+    with closing(connect_at_rest(database(tmp_path / "games.db", SCHEMAS["collation"]))) as connection:
+        assert load_schema(connection) == ["backwards"]
+        query = "SELECT 'a' < 'b' COLLATE backwards, 'a' = 'a' COLLATE backwards, 'a' = 'A' COLLATE backwards"
+        assert connection.execute(query).fetchone() == (1, 1, 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -303,3 +304,19 @@ def test_a_dead_snapshot_host_is_reported_without_further_changes(
         writer.tell("play")
         writer.end("die")
     survivor.live(trouble=NAME)
+
+
+def test_commits_that_cannot_be_copied_before_a_shutdown_are_reported(node: Node) -> None:
+    def is_reported() -> bool:
+        assert node.ingestor is not None
+        databases = node.ingestor.databases
+        if databases.snapshots() and databases.until_seconds:
+            databases.until_seconds = 0.0
+            writer.tell("play")
+            databases.ask()
+        return NAME in databases.troubles()
+
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME, until_then=is_reported)
+    assert re.match(r"commits since \d\d:\d\d:\d\d are not saved", node.troubles[NAME])

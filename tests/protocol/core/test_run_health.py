@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from node.agent.run_alerts import attention_of
 from protocol import events as e
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.removed_nodes import revoked_name
@@ -159,6 +160,7 @@ def test_a_run_has_stopped_saving_only_when_it_is_overdue_by_its_own_rhythm() ->
     assert not health(run).stopped_saving
     attempt.passes(STALL_MS_MIN // 1000, step_seconds=100)
     assert health(run).stopped_saving
+    assert attention_of(health(run), run.alpha.now_ms).startswith("run7 has not saved for ")
     attempt.ends(FAILED, 1)
     assert not health(run).stopped_saving
 
@@ -268,3 +270,13 @@ def test_the_space_for_a_run_is_what_fits_with_all_its_copies_below_the_caps() -
         row = member(node, capacity_bytes=10**12, used_bytes=6 * 10**11)
         run.alpha.told(node, replace(row, seq=row.seq + 1))
     assert space_for(run.view, "run7", "alpha") == 10**11
+
+
+def test_an_attempt_that_was_silent_for_a_while_is_reported_as_running_again() -> None:
+    attempt = Attempt(run := Run())
+    attempt.tracker.end(INTERRUPTED, None, run.alpha.now_ms)
+    attempt.passes(3)
+    assert [report.state for report in reports_of(run.view.ctx, "run7")] == [INTERRUPTED]
+    attempt.tracker.resume()
+    attempt.passes(3)
+    assert [report.state for report in reports_of(run.view.ctx, "run7")] == [RUNNING]

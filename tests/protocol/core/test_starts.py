@@ -4,12 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from protocol import effects as f
+from protocol import events as e
 from protocol.retention import making_space
 from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
 from protocol.streams import holding
 from protocol.streams.summary import Summary
+from protocol.swim import claims
 from tests.protocol.core import test_guest_history, test_history, test_save_history
 from tests.support import histories
+from tests.support.cores import Bench, only
 
 CRASH_LOOPS = [([8], [1] * 12), ([2], [2] * 8), ([8], [5, 4, 3, 2, 1]), ([9, 8, 7, 6, 5, 5], [1] * 6)]
 
@@ -100,3 +104,14 @@ def test_a_precaution_of_an_earlier_release_keeps_its_snapshot(cause):
     run.train(2, 3)
     assert run.steps() == [1, 3]
     assert "regression" not in run.reason(kept).reason
+
+
+def test_a_new_node_exits_once_another_machine_keeps_claiming_its_name() -> None:
+    alpha = Bench().boot().connect("beta")
+
+    def exits_after_claim(boot: int) -> bool:
+        claim = claims.Claim("alpha", claims.Standing.ALIVE, claims.first_incarnation(boot), instance=77)
+        return bool(only(alpha.done(e.Received("beta", claims.Claims((claim,)))), f.Exit))
+
+    assert not exits_after_claim(2), "the first claim may be from this node's earlier run"
+    assert exits_after_claim(3)

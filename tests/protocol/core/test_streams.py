@@ -196,6 +196,16 @@ def test_pruning_keeps_the_newest_durable_snapshot_the_next_one_and_parts_withou
     assert alpha.contents() == [1, 2, 4, 5, 101, 102, 104]
 
 
+def test_pruning_retires_the_parts_of_an_abandoned_snapshot():
+    alpha = Writing()
+    alpha.save(101, 1)
+    assert alpha.writer.reuse(digest(1))
+    alpha.add(2)
+    alpha.writer.abandon()
+    alpha.apply(alpha.writer.prune(newest(1)))
+    assert alpha.contents() == [1, 101]
+
+
 def test_pruning_keeps_a_snapshot_that_was_durable_until_a_later_one_is():
     alpha = Writing()
     for step in (1, 2, 3):

@@ -95,3 +95,12 @@ def test_nodes_that_seem_alive_and_have_no_session_are_no_majority():
         del unconnected.members.sessions[node]
     assert unconnected.to_dial() == ("beta", "delta", "gamma")
     assert not unconnected.may_start_term({"beta"})
+
+
+def test_a_peer_without_an_address_that_does_not_answer_over_its_session_has_no_vote():
+    hosts = fleet(Host("beta"), Host("gamma"))
+    members = Bench(of=hosts).boot().connect("beta", "gamma", address="").core.members
+    three = Quorum(members, frozenset(("beta", "gamma")), frozenset(), 3, frozenset())
+    assert three.to_dial() == ()
+    assert not three.may_start_term(())
+    assert three.may_start_term({"beta"})

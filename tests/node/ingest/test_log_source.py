@@ -1,0 +1,25 @@
+"""A log with a new mtime and its old size was either rewritten, or is in the middle of an append."""
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.ingest.log_source import LogSource
+
+
+@pytest.mark.parametrize("appended", [b"", b"two\n"])
+def test_a_new_mtime_is_a_gap_unless_the_size_follows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, appended: bytes
+) -> None:
+    path = tmp_path / "train.log"
+    with path.open("ab", buffering=0) as log, closing(LogSource(tmp_path, path.name)) as source:
+        log.write(b"one\n")
+        source.poll()
+        source.gap = False
+        os.utime(path, (1, 1))
+        monkeypatch.setattr(os, "sched_yield", lambda: log.write(appended))
+        source.poll()
+        source.poll()
+        assert (source.gap, source.size) == (not appended, path.stat().st_size)
