@@ -49,6 +49,7 @@ class LostParts:
         for entry in entries:
             self._remove_with_checkpoint(entry)
         self.numbers = set()
+        self._needed_since = None
 
     def _remove_with_checkpoint(self, entry: Entry) -> None:
         """Remove a file from the listing. If it is in a checkpoint, remove all of that, which is no longer whole."""
@@ -57,3 +58,4 @@ class LostParts:
                 self._listing.remove(path)
                 return
         self._listing.remove(entry.path)
+        self._listing.index.checkpoints.pop("", None)  # if the watched directory itself is one, its other files stay

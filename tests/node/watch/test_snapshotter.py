@@ -19,7 +19,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from node.run.restoring.tidying import tidy_run_directory
-from node.watch import content
+from node.watch import content, lost_parts
 from node.watch.change_reader import ChangeReader, OutOfTime
 from node.watch.checkpoints import checkpoints_in
 from node.watch.private_directory import make_private_directory
@@ -29,6 +29,7 @@ from node.watch.watch import Watch
 from protocol.effects import PrivateCopy, Referenced
 from protocol.errors import Code
 from storage.snapshots.packs import FAN_IN, PACKED_BYTES_MAX
+from tests.support.checkpoints import saved
 from tests.support.net import run
 from tests.support.snapshots import Watched
 from tests.support.trees import contents, safetensors, save_checkpoint, write
@@ -412,3 +413,61 @@ def test_a_user_gets_only_the_files_that_they_can_read(tmp_path: Path) -> None:
     )
     assert watched.paths() == {"open", "soft"}
     assert not any(b"root's" in part for part in watched.parts.values())
+
+
+def lose_and_tear(watched: Watched, path: str) -> None:
+    watched.snapshotter.lost.numbers.add(watched.listing.get(path).extents[0][0])
+    write(watched.top / path, b"torn")
+
+
+@pytest.fixture
+def loss_clock(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
+    clock = MagicMock(return_value=0)
+    monkeypatch.setattr(lost_parts, "time", MagicMock(monotonic=clock))
+    return clock
+
+
+def test_each_lost_checkpoint_holds_back_snapshots_for_a_while_and_is_then_left_out(
+    watched: Watched, loss_clock: MagicMock
+) -> None:
+    write(watched.top / "notes")
+    for step in (1, 2):
+        save_checkpoint(watched.top, step, LARGE)
+    watched.snapshot()
+    for step in (1, 2):
+        lose_and_tear(watched, f"checkpoint-{step}/model.safetensors")
+        assert "was lost" in watched.snapshot().trouble
+        loss_clock.return_value += lost_parts.INCOMPLETE_SECONDS
+        assert not watched.snapshot().trouble
+    assert (watched.paths(), watched.listing.index.checkpoints) == ({"notes"}, {})
+
+
+def test_a_directory_that_is_one_checkpoint_is_not_whole_without_its_lost_file(
+    watched: Watched, loss_clock: MagicMock
+) -> None:
+    write(watched.top / "model.safetensors", safetensors(os.urandom(LARGE)))
+    write(watched.top / "random_states_0.pkl", saved(1))
+    watched.snapshot()
+    assert list(watched.listing.index.checkpoints) == [""]
+    lose_and_tear(watched, "model.safetensors")
+    assert "was lost" in watched.snapshot().trouble
+    loss_clock.return_value += lost_parts.INCOMPLETE_SECONDS
+    assert not watched.snapshot().trouble
+    assert (watched.paths(), watched.listing.index.checkpoints) == ({"random_states_0.pkl"}, {})
+    write(watched.top / "model.safetensors", safetensors(os.urandom(LARGE)))
+    write(watched.top / "random_states_0.pkl", saved(2))
+    watched.snapshot()
+    assert list(watched.listing.index.checkpoints) == [""]
+
+
+def test_only_the_smallest_of_too_many_holes_are_stored(
+    watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(content, "RANGES_MAX", 2)
+    with (watched.top / "sparse").open("wb") as file:
+        for offset in (0, 1 << 16, 2 * LARGE, 2 * LARGE + (1 << 17)):
+            os.pwrite(file.fileno(), b"data", offset)
+    watched.snapshot()
+    assert len(content.ranges_of(watched.listing.get("sparse"))) == 2
+    assert watched.added_bytes < LARGE
+    assert same_after_restore(watched, tmp_path / "back")
