@@ -354,6 +354,10 @@ class Watches:
         new.keep_last = old.keep_last
         new.is_attempt = old.is_attempt
         new.command = old.command
+        new.checkpoint_globs = old.checkpoint_globs
+        new.job = old.job
+        new.series = old.series
+        new.job_ns = time.clock_gettime_ns(CLOCK_REALTIME_COARSE) if old.job else 0  # it did not write restored files
         await self._stop(watch)
         self._start(new)
 

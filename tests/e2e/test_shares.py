@@ -17,6 +17,7 @@ from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
+from node.restore import restore
 from node.watch.service import CLOCK_REALTIME_COARSE
 from node.workflows.get.download import fetch
 from protocol.errors import Code
@@ -236,3 +237,16 @@ def test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts(store: Store,
         assert not any(row["why"] for row in json.loads(fleet.spore("x", "adopt", url, "--json").stdout))
         newest = got(fleet, "x", tmp_path / "adopted", f"{RUN}/*", newest=True)
         assert newest == {"rank0.bin": steps[2][0], "rank1.bin": steps[2][1]}
+
+
+def test_a_watch_stays_part_of_its_job_after_a_restore_into_its_directory(fleet: LocalFleet, tmp_path: Path) -> None:
+    notes = write(tmp_path / "notes.txt", b"first")
+    fleet.ask("a", "watch", path=str(tmp_path), name="back", job=job(0), series="back")
+    first = fleet.ask("a", "snapshot", name="back", timeout_seconds=GENEROUS_SECONDS)["snapshot"]
+    write(notes, b"second")
+    restore(fleet.nodes["a"].folder, "back", tmp_path, snapshot=first)
+    write(tmp_path / "step-1/model-rank0.bin", b"new")
+    fleet.ask("a", "snapshot", name="back", ended=True, timeout_seconds=GENEROUS_SECONDS)
+    fleet.ask("a", "unwatch", name="back")
+    assert notes.read_bytes() == b"first"
+    assert [(row["files"], row["size"]) for row in fleet.ask("a", "saves", name="watch/back/")] == [(1, 3)]
