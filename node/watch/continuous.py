@@ -38,9 +38,6 @@ class ContinuousFiles:
         self._parts = parts
         self._hashes: dict[str, _Hashes] = {}
 
-    def __contains__(self, path: str) -> bool:
-        return path in self._hashes
-
     def learn(self, fd: int, entry: Entry) -> None:
         """Hash a restored file, so that the next attempt stores only its own changes too."""
         reading = _Reading((), {}, set())

@@ -2,6 +2,7 @@
 
 import pickle
 import re
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,3 +60,22 @@ def test_every_code_in_the_client_is_one_that_the_agent_defines() -> None:
     paths = [*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")]
     used = {code for path in paths for code in re.findall(r'code ?= ?"(\w+)"', path.read_text())}
     assert {"not_found", "peer_not_accepting"} <= used <= set(Code)
+
+
+def test_completion_lists_the_names_that_are_imported_lazily() -> None:
+    assert {"SporeError", "aio", "put"} <= set(dir(spore))
+    assert all(hasattr(spore, name) for name in dir(spore))
+
+
+@pytest.mark.parametrize(
+    ("files", "ignore", "is_safe"),
+    [(1, "*.log", True), (2, "*.log", False), (2, "logs/*", True), (2, "logs/a*", False), (1, "data/*", False)],
+)
+def test_with_an_older_agent_a_pattern_must_cover_all_unnamed_files(
+    monkeypatch: pytest.MonkeyPatch, files: int, ignore: str, is_safe: bool
+) -> None:
+    group = {"folder": "logs", "example": "logs/a.log", "files": files, "bytes": 1, "why": "no kind matches it"}
+    agent = Mock()
+    agent.ask.side_effect = [spore.OldAgent("no `ignore`"), {"lost": [], "unprotected": [group], "complete": True}]
+    monkeypatch.setattr("spore.safety.call", lambda _directory, work, _limit: work(agent))
+    assert bool(spore.safe(ignore=ignore)) is is_safe

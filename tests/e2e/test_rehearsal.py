@@ -100,13 +100,14 @@ def test_a_directory_with_files_is_refused_and_left_alone(project: Project) -> N
     assert trainer.read_checkpoint(project.folder / "outputs/checkpoint-5") == saved
 
 
-def test_a_killed_rehearsal_leaves_no_process_and_keeps_every_file(project: Project) -> None:
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_killed_rehearsal_leaves_no_process_and_keeps_every_file(project: Project, number: int) -> None:
     (project.folder / "outputs").mkdir()
     (project.folder / "outputs/.gitignore").write_text("*")
     process = project.start("--", "sh", "-c", "echo 1 >outputs/notes; setsid sleep 600 & echo waits; wait")
     until(lambda: "waits" in project.said())
     others = psutil.Process(process.pid).children(recursive=True)
-    os.killpg(process.pid, signal.SIGKILL)
+    os.killpg(process.pid, number)
     until(lambda: not any(map(is_running, others)))
     assert os.listdir(project.folder / "outputs") == [".gitignore"]
     assert [path.read_text() for path in project.folder.glob("outputs.rehearsal-*/attempt-1/notes")] == ["1\n"]

@@ -221,3 +221,33 @@ def test_one_machine_and_a_bucket_need_no_set_up(store: Store, tmp_path: Path) -
         assert third.run("solo", ["false"], *to) == 0
         assert "solo has finished" in third.said()
         assert third.run("solo", ["true"], "--to", "s3://no-such-bucket") == 1
+
+
+@pytest.mark.soak
+@set_ups(ci="home", without="to")
+def test_a_signal_or_a_notice_before_the_start_keeps_the_command_from_running(set_up: SetUp, tmp_path: Path) -> None:
+    command = ["touch", tmp_path / "ran"]
+    with set_up.rent(tmp_path / "disk", "early") as machine:
+        machine.start("early", command, "--hosts=2", "--host-rank=0").heard("for the other hosts")
+        machine.process.terminate()
+        assert machine.wait() == 75, machine.said()
+        assert "SIGTERM came before the command had started" in machine.said()
+        machine.start("early", command, "--hosts=2", "--host-rank=0").heard("for the other hosts")
+        machine.give_notice(600)
+        assert machine.wait() == 75, machine.said()
+        assert "so the command was not started" in machine.said()
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.soak
+@set_ups(ci="home")
+def test_a_run_restarts_the_agent_that_it_has_started(set_up: SetUp, tmp_path: Path) -> None:
+    script = "echo started; until [ -e $0/../go ]; do sleep 0.1; done; echo 7 >$0/step-7.pt"
+    with Machine(tmp_path / "disk", {"SPORE_TOKEN": "" if set_up.to else set_up.token}) as machine:
+        machine.to = set_up.to
+        machine.start("revived", ["sh", "-c", script, machine.outputs]).heard("(?m)^started")
+        psutil.Process(int((machine.node_of("revived") / "agent.pid").read_text())).kill()
+        machine.heard("the agent is back")
+        machine.outputs.with_name("go").touch()
+        assert machine.wait() == 0, machine.said()
+        assert listed(set_up, "revived", "finished")["step"] == 7

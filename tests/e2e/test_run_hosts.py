@@ -146,8 +146,9 @@ def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_wr
 
     for machine in hosts:
         shutil.rmtree(machine.outputs)
-    for step in (1, 2, 3):
+    for step in (1, 2, 3, 4):
         saves(hosts, "first", [last := {f"step-{step}.pt": saved(step)}, {}])
+    assert list(files_of(hosts[1])) == ["step-3.pt"]  # the earlier copies are deleted
     assert resumes_on_empty_disks(hosts, "first")[1] == last
 
 
@@ -239,3 +240,16 @@ def test_under_a_launcher_each_rank_has_a_wrapper_and_hosts_may_share_the_direct
     job("[ $RANK != 1 ] || { sleep 1; echo late >step-1.pt; }")
     shutil.rmtree(tmp_path / "shared")
     assert all("from late\n" in said for said in job('echo from $(cat "$SPORE_RESUME_FROM")'))
+
+
+@pytest.mark.soak
+def test_one_host_replaces_a_save_only_by_changing_it(hosts: list[Machine]) -> None:
+    shares = [below("last", share | {"state.dat": b"old" * (2 << 20)}) for share in LAYOUTS["DCP"].shares()]
+    saves(hosts, "copied", shares)
+    own_share = resumes_on_empty_disks(hosts, "copied")[1]  # the first host also restores its snapshot
+    alone = hosts[0]
+    assert alone.run("copied", ["true"], "--hosts", 1, "--again") == 0, alone.said()
+    assert resumes_on_empty_disks(hosts, "copied")[1] == own_share
+    script = "cd $0/last; cat * >/dev/null; echo new >state.dat; touch * .metadata"
+    assert alone.run("copied", ["sh", "-c", script, alone.outputs], "--hosts", 1, "--again") == 0, alone.said()
+    assert [files["last/state.dat"] for files in resumes_on_empty_disks(hosts, "copied")] == [b"new\n"] * 2

@@ -73,6 +73,8 @@ class Planner(dcp.DefaultLoadPlanner):
 def load(mesh, names, nodes, layers, rows, **options):
     state, planner = state_of(mesh, layers, rows, is_empty=True) | {"seed": torch.tensor(-1)}, Planner()
     reader = SporeReader(names[mesh.get_rank()], directory=nodes[mesh.get_rank()], **options)
+    assert SporeReader.validate_checkpoint_id(reader.checkpoint_id)
+    assert not SporeReader.validate_checkpoint_id("/checkpoints/step-1")
     try:
         dcp.load(state, storage_reader=reader, planner=planner)
     except CheckpointException as error:

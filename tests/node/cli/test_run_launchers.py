@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -17,6 +18,8 @@ from node.run.hosts.own_steps import step_id_of
 from node.run.hosts.plain_checkpoints import STEPS_MAX
 from node.run.hosts.rendezvous import TEXT_MAX, Note, Seat, job_of, members_among, stop_request
 from node.run.hosts.save_steps import SAVES_MAX, newest_step
+from node.run.hosts.wrappers import OtherRanks, address_of
+from protocol.errors import Code
 from storage.portable.errors import DamagedError
 from storage.portable.shares import clashes, common_items, needs_of
 from tests.support.checkpoints import REAL_METADATA
@@ -143,3 +146,9 @@ def test_a_step_is_skipped_if_the_job_died_between_its_directories() -> None:
     assert newest_step(rows) == newest_step(rows[1:]) == rows[1:3]
     assert newest_step(rows[:1]) == rows[:1]
     assert newest_step([rows[0] | {"job": "next"}, *rows[1:]])[0]["path"] == "model/step-6"
+
+
+def test_the_first_rank_gives_up_on_ranks_that_never_start(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="only 1 of this host's 4 ranks") as failure:
+        OtherRanks(address_of("run7", 0, tmp_path), 3).gather(0)
+    assert failure.value.code is Code.PEER_UNREACHABLE

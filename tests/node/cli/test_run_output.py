@@ -328,6 +328,10 @@ def test_a_flood_keeps_its_newest_lines_and_says_how_much_is_missing() -> None:
     skipped = 10 * BURST_CHARACTERS - 10
     assert backlog.take(20) == f"spore: {skipped:,} bytes of output are left out here\n123456789\nlast\n"
     assert backlog.take(20) == ""
+    backlog.add("one\ntwo\n")
+    backlog.skip(100)
+    backlog.add("last\n")
+    assert backlog.take(20) == "spore: 108 bytes of output are left out here\nlast\n"
 
 
 def test_a_damaged_segment_is_refused_and_a_hostile_one_is_harmless() -> None:

@@ -1,5 +1,6 @@
 """Tests the step from which hosts resume if each of them writes its own checkpoints."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -13,7 +14,10 @@ from node.run.hosts.rendezvous import Note
 from node.run.hosts.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
 from node.run.restoring.resume import Resumption
 from node.watch.checkpoints import Found
+from protocol.errors import Code
 from protocol.steps import newest_of, step_of
+from storage.snapshots.listing import Listing
+from tests.support.error_codes import raises_code
 
 
 def saved(names, host):
@@ -92,3 +96,18 @@ def test_a_job_that_died_in_its_first_save_starts_over():
     chooser = Chooser(SimpleNamespace(force=False), None)
     checkpoints = saved("step100-rank{}.pt", 0)
     assert chooser._common_point([Note(steps=[100], step_ids=step_ids_of(checkpoints)), Note()]) == BEFORE_FIRST_STEP
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_save_that_keeps_failing_is_skipped_only_with_force(tmp_path, monkeypatch, force):
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: None)
+    monkeypatch.setattr("node.run.hosts.resume_point.time", clock)
+    monkeypatch.setattr(Resumption, "absent_nodes", lambda self: [])
+    rows = [{"id": path, "path": path, "whole": True, "available": True, "job": "1"} for path in ("step-2", "step-1")]
+    chooser = Chooser(Resumption(tmp_path, "run7", tmp_path, 60, force, print), SimpleNamespace(rows=lambda: rows))
+    chooser.note_failure(["step-2"], "its holder is down")
+    assert chooser.choose_saves(Listing()) == rows[:1]
+    clock.monotonic = lambda: 61
+    with nullcontext() if force else raises_code(CommandError, Code.UNAVAILABLE):
+        chooser.note_failure(["step-2"], "its holder is down")
+    assert chooser.choose_saves(Listing()) == (rows[1:] if force else rows[:1])

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from node.run.command import save_activity
 from tests.support.paths import ROOT
 
 # NOTICE_SIGNAL NOTICE_FILE COMMAND...; the file holds the seconds that a notice leaves.
@@ -217,3 +218,15 @@ def test_a_second_ctrl_c_stops_a_background_job_that_outlives_the_command(tmp_pa
         assert rest(process) == ["ended 0 interrupted"]
     os.close(ours)
     os.close(theirs)
+
+
+def test_a_notice_after_a_withdrawn_one_waits_for_its_own_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(save_activity, "STALL_SECONDS", 3600)
+    activity = save_activity.SaveActivity(str(tmp_path))
+    activity.record_event("step-1.pt", is_close=False)
+    assert activity.is_saving()
+    activity.record_event("step-1.pt", is_close=True)
+    activity.record_event("step-2.pt", is_close=False)
+    assert not activity.is_saving()
+    activity.reset()
+    assert activity.is_saving()

@@ -139,3 +139,16 @@ def test_a_costly_check_delays_the_next_one_only_briefly(tmp_path, monkeypatch, 
         monitor._await_events(0.2, (), -1)
     monitor.finish(True, 0)
     assert sum(passed) == pytest.approx(max(event_at, 0.05))
+
+
+@pytest.mark.parametrize(("code", "unclosed"), [(137, {SAVE}), (3, set())])
+def test_a_shell_reports_the_kill_of_a_writer_that_was_never_seen(tmp_path, monkeypatch, code, unclosed):
+    monkeypatch.setattr("node.run.command.written_files.RELAY_SECONDS", 3600)
+    monitor = kills.KillMonitor(tmp_path, ())
+    script = f"printf whole >earlier.chk; printf half >{SAVE}; exit {code}"
+    with subprocess.Popen(["sh", "-c", script], cwd=tmp_path) as shell:
+        monitor.add_child(shell.pid)
+        os.waitid(os.P_PID, shell.pid, os.WEXITED | os.WNOWAIT)
+        monitor.wait(0)
+        assert set(UnclosedFiles.read(str(tmp_path)).mtimes_ns) == unclosed
+    monitor.finish(False, code)

@@ -221,3 +221,17 @@ def test_random_writes_to_a_sparse_file_are_restored_from_a_bounded_number_of_pa
             run.update(ended=True)
             assert run.files() == {"buffer": path.read_bytes()}
             assert len(run.listing.index.parts) <= deltas.PARTS_MAX
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_file_that_was_left_open_long_before_holds_back_only_a_new_directory(run, is_new):
+    first, second = ("step5/actor.chk", "step5/critic.chk") if is_new else ("actor.chk", "critic.chk")
+    run.saved_earlier("actor.chk", "critic.chk")
+    write(run.top / second, NEW)
+    with (run.top / first).open("wb", buffering=0) as file:
+        file.write(NEW)
+        os.utime(file.fileno(), (2000, 2000))
+        run.update()
+        assert run.files().get(second) == (None if is_new else NEW)
+    assert not run.update().pending
+    assert run.files()[first] == run.files()[second] == NEW
