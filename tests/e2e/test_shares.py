@@ -52,7 +52,8 @@ def share(
     for path, content in files.items():
         write(folder / path, content)
     terms = {"path": str(folder), "inode": folder.stat().st_ino, "job": job(host), "save": "1", "files": list(files)}
-    row: dict[str, Any] = fleet.ask(node or HOSTS[host], "share", name=f"{RUN}/{folder.name}", **terms | more)
+    terms["name"] = f"{RUN}/{folder.name}"
+    row: dict[str, Any] = fleet.ask(node or HOSTS[host], "share", **terms | more)
     return row
 
 
@@ -250,3 +251,33 @@ def test_a_watch_stays_part_of_its_job_after_a_restore_into_its_directory(fleet:
     fleet.ask("a", "unwatch", name="back")
     assert notes.read_bytes() == b"first"
     assert [(row["files"], row["size"]) for row in fleet.ask("a", "saves", name="watch/back/")] == [(1, 3)]
+
+
+def test_expiry_keeps_the_newest_save_of_each_series(fleet: LocalFleet, tmp_path: Path) -> None:
+    top = "checkpoint/expiring"
+    names = [f"{top}/{last}" for last in ("actor-1", "actor-2", "critic-3", "other/actor-4")]
+    for name in names:
+        for host in range(2):
+            share(fleet, host, tmp_path / str(host) / name, {f"rank{host}.bin": os.urandom(100)}, name=name)
+        assert fleet.ask("a", "wait", name=name, copies=1, timeout_seconds=GENEROUS_SECONDS)["durable"]
+
+    def has_settled() -> bool:
+        durable = [row for row in fleet.ask("a", "saves", name=f"{top}/") if row["durable"]]
+        return len(durable) == len(fleet.rows("a", "matching", pattern=f"{top}/*", older_seconds=0)) == len(names)
+
+    fleet.until(has_settled, "all saves are durable", GENEROUS_SECONDS)
+    expired = fleet.ask("a", "expire", glob=f"{top}/*", older_seconds=0)
+    assert (expired["removed"], sorted(expired["kept"])) == (1, names[1:])
+    files = [(row["path"], row["size"]) for row in fleet.rows("a", "contents", name=names[1])]
+    assert files == [("rank0.bin", 100), ("rank1.bin", 100)]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("hosts", "kept"), [(ALONE, ["step-2"]), ({"a": {}, "b": {}}, ["step-1", "step-2"])])
+def test_a_save_does_not_expire_while_the_next_lacks_its_copies(hosts: Any, kept: list[str], tmp_path: Path) -> None:
+    with running(hosts, only=("a",), min_copies=1) as fleet:
+        for step in (1, 2):
+            for host in range(2):
+                share(fleet, host, tmp_path / f"{host}/step-{step}", {f"rank{host}.bin": os.urandom(100)}, "a")
+        expired = fleet.ask("a", "expire", glob=f"{RUN}/*", older_seconds=0)
+        assert sorted(expired["kept"]) == [f"{RUN}/{last}" for last in kept]

@@ -31,6 +31,7 @@ from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
 from protocol.retention import cleanup, deleting
+from protocol.retention.save_retention import series_in
 from protocol.shares.records import is_shared
 from protocol.streams import holding
 from protocol.streams.output import is_output
@@ -196,8 +197,18 @@ class RemovalHandler:
         return self.agent.core.policy.series.outlives_expiry(record)
 
     def _is_newest_save(self, index: Record) -> bool:
-        saves = self.agent.core.streams.saves_below(called(index.name).rpartition("/")[0])
-        return next((save.name for save in saves if save.is_whole), "") == called(index.name)
+        """Whether a name has a whole save, and no later one of its series has its copies."""
+        view = self.agent.core.streams
+        name = called(index.name)
+        for series in series_in(view, name.rpartition("/")[0]):
+            whole = [save for save in series if save.is_whole]
+            for save in whole:
+                if save.name == name:
+                    return True
+                is_stored_alone = view.backlog.is_alone and all(map(view.is_available, save.indexes.values()))
+                if is_stored_alone or view.has_copies(save.records):
+                    break
+        return False
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)
