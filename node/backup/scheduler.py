@@ -209,9 +209,9 @@ class BackupScheduler:
         return left
 
     async def _fetch_and_send(self, copy: SshBackup, record: Record) -> Outcome:
-        """Back up an artifact that has no local file: fetch it from a peer, or pack a directory into a tar."""
-        if is_folder(record.name):
-            return await self._send_archive(copy, record)
+        """Back up an artifact that has no local file: fetch it from a peer, or write it to a temp file."""
+        if is_folder(record.name) or self.context.core.backlog.has_bytes(record.digest):
+            return await self._send_temp_file(copy, record)
         answer = await self.context.ask(lambda number: e.Want(number, record))
         path = self.context.blobstore.staged_path(record)
         if answer.error or path is None:
@@ -221,7 +221,8 @@ class BackupScheduler:
         finally:
             await asyncio.to_thread(self.context.blobstore.forget_staged, record)
 
-    async def _send_archive(self, copy: SshBackup, record: Record) -> Outcome:
+    async def _send_temp_file(self, copy: SshBackup, record: Record) -> Outcome:
+        """Back up a directory as a tar, or a small file that only the WAL has."""
         archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)
         if archive is None and not (await self.context.ask(lambda number: e.Want(number, record))).error:
             archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import tarfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -10,10 +13,23 @@ from typing import Any
 
 import pytest
 
+import spore
+from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
-from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, one_sentence, running, written
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    durable,
+    holders,
+    logged,
+    one_sentence,
+    running,
+    signalled,
+    written,
+)
 from tests.support.error_codes import raises_code
+from tests.support.folders import write_folder
 from tests.support.sshd import sshd_in
 
 pytestmark = pytest.mark.processes
@@ -172,3 +188,50 @@ def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_pat
     found = copied(there)
     assert found["set.npz"] == b"npz/set.npz" * 100
     assert found["step"] == b"checkpoint/step" * 100
+
+
+@pytest.mark.soak
+def test_an_ssh_backup_has_the_artifacts_that_are_no_local_file(tmp_path: Path) -> None:
+    there = tmp_path / "there"
+    files = {"empty": b"", "small": b"small", "large": os.urandom(3 << 20)}
+    folder = write_folder(tmp_path / "folder", files)
+    other = {"receive": {"model": False}, "allowed_external_storage": []}
+    hosts = {"a": {"receive": {"checkpoint": False}}, "b": other, "c": other}
+    with sshd_in(tmp_path / "sshd") as sshd, running(hosts, min_copies=1) as fleet:
+        for path in (folder, *folder.iterdir()):
+            name = spore.put(path, kind="checkpoint", wait=1, directory=fleet.nodes["b"].folder).name
+            fleet.until(lambda name=name: holders(fleet, "a", name), "a knows the holder", GENEROUS_SECONDS)
+        written(fleet, "a", "models/logged.pt", b"only in the WAL")
+        fleet.until(lambda: fleet.where("a", "model/models/logged.pt"), "it is accepted", GENEROUS_SECONDS)
+        (fleet.nodes["a"].root / "models/logged.pt").unlink()
+        storage = {"host": "127.0.0.1", "path": str(there), "schedule": "0 0 1 1 *", "ssh": sshd.section()}
+        (fleet.nodes["a"].folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file(allowed_external_storage=[storage]))
+        signalled(fleet, "a", signal.SIGHUP)
+        logged(fleet, "a", "external_done")
+    assert copied(there) == files | {"logged.pt": b"only in the WAL"}
+    with tarfile.open(next(there.rglob("*.tar"))) as tar:
+        assert {name: tar.extractfile(name).read() for name in files} == files  # type: ignore[union-attr]
+
+
+@pytest.mark.soak
+def test_a_dry_run_names_one_version_and_deletes_nothing(fleet: LocalFleet) -> None:
+    put(fleet, "a", "model", "dry.pth", 1)
+    digest = fleet.ask("a", "where", name="model/dry.pth")["digest"]
+    words = ("rm", "model/dry.pth", "--dry-run", "--version")
+    assert digest in fleet.spore("a", *words, digest[:12].upper(), "--json").stdout
+    assert "model/dry.pth" in fleet.spore("a", *words, digest[:12]).stdout
+    assert fleet.spore("a", *words, "0" * 12, check=False).returncode == 2
+    assert fleet.ask("a", "where", name="model/dry.pth")["digest"] == digest
+
+
+@pytest.mark.soak
+def test_a_slow_uplink_is_named_and_its_pending_copy_has_a_price() -> None:
+    hosts = {"a": {"provider": "one", "egress_price": 0.09}, "b": {"provider": "two"}}
+    with running(hosts, min_copies=1) as fleet:
+        fleet.ask("a", "limit", rate="1 Mbit/s")
+        (shortage,) = fleet.ask("a", "run_fit", run="run", save_bytes=10**6, interval_seconds=0.5)["shortages"]
+        assert shortage["message"] == "the saves need 2 MB/s, but uploads are limited to 0.125 MB/s"
+        spore.put(os.urandom(20 * 10**6), kind="model", name="slow.pth", wait=0, directory=fleet.nodes["a"].folder)
+        (row,) = [row for row in fleet.ask("a", "recommend") if row["to"] == "b"]
+        assert (row["from"], row["cost"]) == ("a", pytest.approx(0.02 * 0.09))
+        assert "2 of 2 nodes" in fleet.spore("a", "status", "--cluster").stdout
