@@ -95,12 +95,6 @@ class Client:
         fields: dict[str, Any] = json.loads(line)
         return fields
 
-    def read_block(self, size: int) -> bytes:
-        block: bytes = self._incoming.read(size)
-        if len(block) != size:
-            raise self.gone()
-        return block
-
     def blocks(self) -> Iterator[memoryview]:
         """Yield the content of a response. A block is valid only until the next one is requested."""
         buffer = memoryview(b"")

@@ -27,7 +27,7 @@ def test_a_task_reads_its_buckets_once_and_writes_back(tmp_path: Path, monkeypat
         data, outputs = store.new_bucket(), store.new_bucket()
         for name, value in {**store.env, "XDG_CACHE_HOME": tmp_path, "XDG_STATE_HOME": tmp_path}.items():
             monkeypatch.setenv(name, str(value))
-        for name, content in {**DATA, ".spore/README.txt": b"ours"}.items():
+        for name, content in {**DATA, ".spore/README.txt": b"ours", ".spore-mirror/ledger": b"ours"}.items():
             store.write(f"{data}/set/{name}", content)
         store.write(f"{data}/vocab", b"words")
         (tmp_path / "task.yaml").write_text(TASK.format(data=data, outputs=outputs[5:]))

@@ -172,3 +172,21 @@ def test_a_group_member_learns_nothing_about_a_private_database() -> None:
         assert asked_by(OWNER)["found_count"] == 1
         told = asked_by(MEMBER)
         assert (told["found"], told["unsearched"][0]["why"]) == ([], "it is a private file of another user here")
+
+
+@pytest.mark.soak
+def test_a_live_database_on_a_node_that_only_dials_out_can_be_fetched() -> None:
+    hosts = {"desk": {"excluded": True}, "a": {"address": None}}
+    with (
+        running(hosts, {"kinds": {"game": {"rows": "games.id"}}}, copy_max="1 MiB") as fleet,
+        closing(play(fleet.nodes["a"].root / "games/hex8_2p.db", *(f"game-{number}" for number in range(30)))),
+    ):
+
+        def is_stream() -> bool:
+            where = fleet.where("desk", LIVE)
+            return bool(where and where["holders"] and not where["blake3"])
+
+        fleet.until(is_stream, "`desk` knows the stream", GENEROUS_SECONDS)
+        assert not find(fleet, "game-7")["complete"]
+        fetched = find(fleet, "game-7", fetch=True)
+        assert ([each["rows"] for each in fetched["found"]], fetched["complete"]) == ([30], True)

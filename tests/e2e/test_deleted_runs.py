@@ -44,6 +44,7 @@ def test_a_deleted_directory_is_restored_under_its_name_or_beside_its_successor(
             "deleted",
             86_400,
         )
+        assert fleet.spore("a", "undelete").stdout.splitlines()[1].startswith("watch/notes")
         fleet.spore("a", "undelete", "notes")
         assert text_of(fleet, "notes", tmp_path / "undeleted") == "first"
 

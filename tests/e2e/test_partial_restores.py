@@ -17,12 +17,14 @@ from node.backup.streams.layout import CONTROL, CONTROLS
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from storage.portable.scan import MANY_FILES
+from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, shows
 from tests.e2e.test_run_hosts import below, saves
 from tests.e2e.test_stream_backups import keys_of
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.folders import write_folder
 from tests.support.layouts import LAYOUTS
+from tests.support.live_files import dump_of, program
 from tests.support.rented import ROOT, SPORE, Machine, token_of
 from tests.support.trees import files_of, safetensors, write
 
@@ -246,3 +248,41 @@ def test_damaged_records_in_a_bucket(store: Store, tmp_path: Path) -> None:
         assert {row["name"] for row in json.loads(done.stdout)} == {"run8"}
         assert "run7 cannot be restored" in done.stderr
         assert "trained" in bucket.spore("logs", "run7").stdout
+
+
+@pytest.mark.soak
+def test_get_names_the_damaged_file_of_a_watched_directory(fleet: LocalFleet, tmp_path: Path) -> None:
+    files = outputs(100_000)
+    fleet.spore("laptop", "watch", str(write_folder(tmp_path / "notes", files)), "--wait")
+    fleet.kill("laptop")
+    rot(fleet, files["samples/7.dat"])
+    done = fleet.spore("home", "get", "watch/notes", "-o", str(tmp_path / "back"), check=False)
+    assert (done.returncode, "samples/7.dat was not restored" in done.stderr) == (1, True), done.stderr
+    assert files_of(tmp_path / "back") == files_of(tmp_path / "notes", without=["samples/7.dat"])
+
+
+@pytest.mark.soak
+def test_a_client_reads_one_file_of_a_remote_directory(fleet: LocalFleet, tmp_path: Path) -> None:
+    files = {name: os.urandom(3 << 20) for name in ("a.bin", "b.bin")}
+    laptop = fleet.nodes["laptop"].folder
+    name = spore.put(write_folder(tmp_path / "set", files), kind="file", directory=fleet.nodes["home"].folder).name
+    fleet.until(lambda: (fleet.where("laptop", name) or {}).get("holders"), "it is known", GENEROUS_SECONDS)
+    assert spore.read(f"{name}/b.bin", directory=laptop) == files["b.bin"]
+
+
+@pytest.mark.soak
+def test_a_get_that_finds_a_damaged_segment_has_it_repaired() -> None:
+    with (
+        running({"home": {}, "a": {}}, KINDS, min_copies=1, copy_max="1 MiB") as fleet,
+        program(fleet.nodes["a"].root / PATH) as writer,
+    ):
+        writer.path.parent.mkdir()
+        writer.run(f"{CREATE}; {FILL}")
+        fleet.until(lambda: NAME in fleet.ask("a", "status")["lag_seconds"], "it is a stream", GENEROUS_SECONDS)
+        fleet.ask("a", "wait", name=NAME, copies=1, timeout_seconds=GENEROUS_SECONDS)
+        shows(fleet, "home", f"peers/a/{PATH}", writer.run("dump"))
+        segment = max((fleet.nodes["home"].root / ".spore/versions").iterdir(), key=os.path.getsize)
+        rot(fleet, segment.read_bytes()[500_000:500_200])
+        get = ("get", NAME, "-o", str(fleet.folder / "back.db"))
+        fleet.until(lambda: not fleet.spore("home", *get, check=False).returncode, "it is repaired", GENEROUS_SECONDS)
+        assert dump_of(fleet.folder / "back.db") == writer.run("dump")

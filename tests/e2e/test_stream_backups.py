@@ -22,6 +22,7 @@ from node.restore import restore
 from node.workflows.adopt import adopt_stream
 from protocol.chunks import digest_of
 from protocol.errors import Code
+from spore.ranges import Reader
 from tests.e2e.test_buckets import ALONE, LONG, MIB, fleet_with, readable
 from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
@@ -215,3 +216,29 @@ def test_a_live_database_costs_few_requests_and_is_a_plain_file_too(store: Store
             patch.setenv(name, value)
         assert [(row["name"], row["why"]) for row in adopted(fleet, "a", url)] == [(NAME, "")]
         assert dump_of(fetched(fleet, "a", NAME)) == rows
+
+
+@pytest.mark.soak
+def test_large_content_that_only_a_bucket_has_is_read_in_every_way(store: Store, tmp_path: Path) -> None:
+    url = store.new_bucket()
+    source = tmp_path / "run"
+    source.mkdir()
+    with fleet_with(store, {"url": url}, ALONE) as fleet:
+        write(fleet.nodes["a"].root / "models/large.pth", model := os.urandom(2 * MIB))
+        fleet.ask("a", "watch", path=str(source), name="run")
+        first = save(fleet, "a", source)
+        snapshot = fleet.ask("a", "snapshots", name="run")[0]["snapshot"]
+        reader = Reader("watch/run/state.dat", directory=fleet.nodes["a"].folder)
+        save(fleet, "a", source)
+        fleet.until(lambda: not copies_below(fleet, "a", first), "the older save is evicted", GENEROUS_SECONDS)
+        fleet.spore("a", "restore", "run", str(tmp_path / "older"), "--snapshot", snapshot)
+        assert (tmp_path / "older/state.dat").read_bytes() == first
+        with reader:
+            assert reader.read([("", 0, len(first))]) == [first]
+        fleet.spore("a", "safe", "--outside", "--deadline", LONG)
+
+    with running({"x": {}}, env=store.env) as fleet, pytest.MonkeyPatch.context() as patch:
+        for name, value in store.env.items():
+            patch.setenv(name, value)
+        assert not any(row["why"] for row in adopted(fleet, "x", url))
+        assert fetched(fleet, "x", "model/models/large.pth").read_bytes() == model

@@ -143,3 +143,18 @@ def test_doctor_names_a_missing_feature_and_its_cost(tmp_path: Path, monkeypatch
     assert "without signal details" not in after
     assert all(line.startswith("ok") for line in after.splitlines() if "cost:" in line)
     assert not os.listdir(volume)
+
+
+def test_du_reports_a_directory_that_it_cannot_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = create(tmp_path / "node")
+    (directory / "files/private").mkdir(parents=True)
+    scandir = os.scandir
+
+    def refusing(path: str) -> object:
+        if Path(path).name == "private":
+            raise PermissionError(path)
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", refusing)
+        assert "not counted: 1 path " in spore("du", directory).stdout

@@ -9,7 +9,7 @@ import pytest
 from node.config import load_fleet
 from node.pki.identity import Identity, init_identity
 from node.pki.tokens import parse_token
-from tests.support.command_line import HOSTS, Agent, directory_fixture, printed, spore  # noqa: F401 - fixtures
+from tests.support.command_line import HOSTS, Agent, directory_fixture, on_a_terminal, printed, spore  # noqa: F401
 
 
 def test_init_creates_an_identity_and_a_valid_hosts_file(tmp_path: Path) -> None:
@@ -134,3 +134,20 @@ def test_an_invalid_host_is_rejected_before_anything_is_created(tmp_path: Path, 
     assert result.exit_code == 2
     assert len(result.stderr.strip().splitlines()) == 1
     assert not (tmp_path / "n/identity").exists()
+
+
+def test_tokens_are_listed_and_revoked_without_an_agent(directory: Path) -> None:
+    init_identity(directory, "fleet", "node-a", now=time.time())
+    printed("token")
+    guest = printed("token", "--guest", "--write", "watch/run", "--quota", "8MiB")["token"]
+    revoked = printed("token", "revoke", guest)
+    assert (revoked["state"], revoked["guest"]["quota_bytes"]) == ("revoked", 8 << 20)
+    assert {bool(row["guest"]): row == revoked for row in printed("token", "list")} == {False: False, True: True}
+    assert not (directory / "manifest.db").exists()
+
+
+@pytest.mark.soak
+def test_invite_says_on_a_terminal_where_to_run_its_line(directory: Path) -> None:
+    init_identity(directory, "fleet", "node-a", now=time.time())
+    shown = on_a_terminal("invite", "--uses", "2", done=bool, then=lambda: None)
+    assert b"on 2 machines on which spore is installed" in shown

@@ -5,7 +5,7 @@ from typing import Any
 
 from node.cli.cmd.put import _Display
 from node.ipc.errors import AgentResponseError
-from node.workflows.progress import Position, ProgressLine, ReplicationProgress
+from node.workflows.progress import Position, ProgressLine, ReplicationProgress, uploading
 from node.workflows.put.pipeline import Terms
 from node.workflows.put.sources import Source
 from protocol.errors import Code
@@ -49,3 +49,10 @@ def test_progress_falls_back_for_an_older_agent() -> None:
     assert ReplicationProgress()(scripted(UNSUPPORTED, [{"size": 7, "why": "no peer"}])) == Position(
         0, 7, why="no peer"
     )
+
+
+def test_upload_progress_adds_up_the_buckets_and_names_a_failure() -> None:
+    bucket = {"url": "s3://bucket", "waiting": {"artifacts": 1, "bytes": 10}, "sent_bytes": 3, "why": ""}
+    client = scripted({"external": [bucket, {"host": "ssh"}, bucket]}, {"external": [bucket | {"why": "denied"}]})
+    assert uploading(client) == Position(6, why="2 artifacts, 20 B, not backed up yet")
+    assert uploading(client) == Position(3, why="denied")

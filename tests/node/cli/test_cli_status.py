@@ -172,3 +172,16 @@ def test_status_and_peers_show_the_versions_that_the_agent_reports(agent: Agent)
 
     agent.api.peers = peers  # type: ignore[method-assign]
     assert [line.split()[-1] for line in spore("peers").stdout.splitlines()[:2]] == ["version", "0.1.9"]
+
+
+def test_status_shows_transfers_circuit_breakers_and_cluster_totals(agent: Agent) -> None:
+    transfer = {"direction": "out", "peer": "node-b", "bytes_done": 1, "bytes_total": 2048, "waits_for": "disk"}
+    breaker = {"peer": "c", "transport": "rsync", "state": "open", "failures": 3, "retry_seconds": 1.5, "why": "reset"}
+    totals = {"alive": 2, "known": 3, "stores": 2, "used_bytes": 5, "capacity_bytes": 9, "hosts_files": 2}
+    totals |= {"at_risk_artifacts": 4, "at_risk_bytes": 7, "repair_waiting": 1}
+    told(agent, transfers=[transfer], breakers=[breaker], cluster_totals=totals)
+    shown = " ".join(spore("status", "--cluster").stdout.split())
+    assert "out node-b 1 B of 2.0 KiB disk" in shown
+    assert "c rsync open 3 1.5 s reset" in shown
+    assert "2 of 3 nodes, 2 stores, 5 B of 9 B used at risk 4 artifacts, 7 B on all nodes; 1 queued" in shown
+    assert "2 different hosts files" in shown

@@ -21,6 +21,7 @@ from node.mirror.endpoint.access import STATE, login_access
 from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
 from node.mirror.endpoint.receiver import CHANGED_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN
+from node.workflows.mirror_output import remarks
 from tests.support.mirrors import far_end, mirrored, read, write
 
 MIB = 1 << 20
@@ -439,3 +440,18 @@ def test_a_database_that_cannot_be_copied_is_reported(here: Path, there: Path, m
     with closing(sqlite3.connect(here / "games.db")) as database:
         database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games (id);")
         assert list(mirrored(here, there).outcome.left) == ["games.db"]
+
+
+def test_the_output_names_each_conflict_and_its_copy(here: Path, there: Path) -> None:
+    mirrored(write(here, {"notes": b"first"}), there)
+    write(there, {"notes": b"edited there"})
+    (line,) = remarks(mirrored(write(here, {"notes": b"second"}), there).facts())
+    assert "conflict: notes was changed at the destination" in line
+    assert (there / line.partition("kept as ")[2]).read_bytes() == b"edited there"
+
+
+@pytest.mark.soak
+def test_a_stopped_destination_ends_its_sync(here: Path, there: Path) -> None:
+    destination = mirrored(write(here, {"notes": b"first"}), there)
+    destination.keep(lambda syncing, outcome: syncing.stop())
+    assert (destination.sender, destination.why) == (None, "")

@@ -515,3 +515,28 @@ def test_credentials_that_seem_due_at_once_are_not_renewed_for_every_request(
         credentials.current()
         await_renewals()
     assert len(found) == 2
+
+
+def test_the_region_is_found_although_a_rejected_head_names_none(issuer: Issuer) -> None:
+    def answer(asked: Asked, _: object) -> Reply:
+        if "/eu-north-1/" in asked.headers["authorization"]:
+            return Reply(404, {}) if asked.method == "HEAD" else Reply(200, {}, EMPTY)
+        return Reply(400, {}, b"" if asked.method == "HEAD" else b"<Error><Region>eu-north-1</Region></Error>")
+
+    issuer.gate.rule = answer
+    env = issuer.env | {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+    with open_bucket(read_location("s3://bucket"), env=env) as bucket:
+        assert bucket.stat("absent") is None
+
+
+@pytest.mark.usefixtures("pauses")
+@pytest.mark.parametrize(("status", "raised"), [(503, BucketUnavailableError), (400, BucketUnusableError)])
+def test_only_an_outage_of_googles_token_server_is_transient(
+    issuer: Issuer, tmp_path: Path, status: int, raised: type[Exception]
+) -> None:
+    user = {"type": "authorized_user", "client_id": "i", "client_secret": "s", "refresh_token": "r"}
+    (tmp_path / "key.json").write_text(json.dumps(user | {"token_uri": f"{issuer.gate.url}/token"}))
+    issuer.gate.rule = lambda asked, _: Reply(status, {}, b'{"error": "refused"}')
+    with pytest.raises(raised, match="refused") as failure:
+        google.credential(issuer.env | {"GOOGLE_APPLICATION_CREDENTIALS": str(tmp_path / "key.json")})
+    assert failure.type is raised

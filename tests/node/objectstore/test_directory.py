@@ -106,3 +106,8 @@ def test_a_volume_that_hangs_does_not_keep_a_run_from_exiting(root, monkeypatch)
     lease.release("unsafe", 74)
     assert "does not answer" in said[0]
     path.write_text("damaged")  # ends the blocked thread
+
+
+def test_a_multipart_upload_is_refused(root):
+    with opened(root) as bucket, pytest.raises(BucketError, match="only the snapshots of runs"):
+        bucket.parts("key", "upload")

@@ -385,3 +385,11 @@ def test_a_leftover_of_a_crash_is_overwritten_and_a_planted_link_not_followed(tm
     assert victim.read_bytes() == b"untouched"
     assert (tmp_path / "node.key").read_bytes() == b"new"
     assert not (tmp_path / "node.key").is_symlink()
+
+
+def test_an_unreadable_file_of_an_identity_is_named(issuer: Identity) -> None:
+    (issuer.folder / "ca.pem").unlink()
+    (issuer.folder / "ca.pem").mkdir()  # even root cannot read it
+    with pytest.raises(IdentityError, match=r"ca\.pem cannot be read") as refused:
+        Identity.load(issuer.folder.parent, now=NOW)
+    assert refused.value.reason == "permissions"

@@ -1,0 +1,40 @@
+"""`spore invite --build` finds the installed source. A stand-in for uv runs the build script."""
+
+import json
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import Result
+
+from node.enrollment.installer import BUNDLES
+from node.workflows import bundle_build
+from protocol.errors import Code
+from tests.support.command_line import directory_fixture, spore  # noqa: F401 - a fixture
+from tests.support.error_codes import printed_code
+from tests.support.mirrors import git
+from tests.support.trees import write
+
+
+def test_the_recorded_source_is_built(directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def build(**origin: object) -> Result:
+        installed = SimpleNamespace(read_text=lambda name: json.dumps({"url": source.as_uri(), **origin}))
+        monkeypatch.setattr(bundle_build, "distribution", lambda name: installed)
+        return spore("invite", "--build", "x86_64")
+
+    write(tmp_path / "bin/uv", '#!/bin/sh\nshift 3\nexec sh "$@"\n').chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    source = tmp_path / "my source"
+    assert printed_code(build().stderr) == Code.NOT_FOUND
+
+    script = write(source / bundle_build.SCRIPT, 'mkdir -p "$4/$2"')
+    git(source, "init")
+    git(source, "add", ".")
+    git(source, "commit", "-m", "installed")
+    commit = git(source, "rev-parse", "HEAD").strip()
+    script.write_text("exit 1")
+    git(source, "commit", "-am", "later")
+    assert printed_code(build().stderr) == Code.PROGRAM_FAILED
+    assert build(vcs_info={"commit_id": commit}).exit_code == 0
+    assert os.listdir(directory / BUNDLES) == ["x86_64"]
