@@ -556,6 +556,7 @@ class NodeCore:
         self.members.session_up(event.peer, event.hello)
         self.ctx.report("info", "peer_up", f"{event.peer} is connected")
         self.rumors.session_up(event.peer, event.hello)
+        self.root_peers.session_up(event.peer)
         if name := self.capabilities.met(event.peer, event.hello.folders):
             self.acceptance.declare(e.Declare(0, name))
         if correction := self.capabilities.downgraded(event.peer, event.hello.features):

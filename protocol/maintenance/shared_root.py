@@ -62,7 +62,8 @@ class SharedRootPeers:
         self.ctx.emit(Mark(self.nonce))
         self.takeover.boot()
 
-    def session_down(self, peer: NodeId) -> None:
+    def session_up(self, peer: NodeId) -> None:
+        """Send our nonce again at the next tick, because the peer may have restarted or missed it."""
         self._greeted.pop(peer, None)
 
     def tick(self) -> None:

@@ -126,3 +126,12 @@ def test_the_first_eligible_node_of_an_nfs_group_fetches_for_all() -> None:
     full = replace(beta.core.members.alive["alpha"], accepting=False, seq=NOW << 17)
     beta.told("alpha", full)
     assert beta.core.policy.receives_for_store()
+
+
+def test_a_restarted_peer_gets_the_nonce_again() -> None:
+    alpha = ready()
+    (greeting,) = sent(alpha.tick(), m.RootPeerHello)
+    alpha.loses("beta")
+    alpha.connect("beta", store=OURS)
+    assert sent(alpha.tick(), m.RootPeerHello) == [greeting]
+    assert sent(alpha.tick(), m.RootPeerHello) == []
