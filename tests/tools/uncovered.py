@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 
 FOLDER = ROOT / "build/coverage"
 PACKAGES = ("protocol", "storage", "node", "simulations", "client/spore")
-LINE_BITS = 20  # see CTracer_record_pair in coverage.py
+LINE_BITS = 28  # see CTracer_record_pair in coverage.py
 
 
 def measure(command: list[str]) -> None:
