@@ -64,6 +64,19 @@ def replaced_names(view: StreamView, name: str) -> list[str]:
     return [other for other in others if series_name(other) == series_name(name)]
 
 
+def outlives_expiry(view: StreamView, name: str) -> bool:
+    """Whether a name has a whole save, and no later one of its series has its copies."""
+    for series in series_in(view, name.rpartition("/")[0]):
+        whole = [save for save in series if save.is_whole]
+        for save in whole:
+            if save.name == name:
+                return True
+            is_stored_alone = view.backlog.is_alone and all(map(view.is_available, save.indexes.values()))
+            if is_stored_alone or view.has_copies(save.records):
+                break
+    return False
+
+
 def prune(view: StreamView, folder: str) -> list[Declare]:
     """Return the events of `plan`."""
     pruning = plan(view, folder)
@@ -206,10 +219,12 @@ def _unfinished(view: StreamView, whole: Sequence[Save], durable: Sequence[Save]
     copied = [save for save in later if all(map(view.backlog.receipts, save.records))]
     replicated = list(islice((save for save in later if _were_replicated(view, save.records)), 1))
     beyond = {save.key for save in whole[whole[0].terms.keep_last :]} if whole else ()
-    newer = (save for save in copied if save.key in beyond and all(save.order > old.order for old in replicated))
-    nearly = (save for save in newer if _has_replicated_share(view, save))
+    newer = (save for save in later if save.key in beyond and all(save.order > old.order for old in replicated))
+    partly = [save for save in newer if _has_replicated_share(view, save)]
+    nearly = (save for save in partly if all(map(view.backlog.receipts, save.records)))
+    unreachable = (save for save in partly if all(map(view.copies_made, save.records)))  # this node may be cut off
     best = (later[at] for at in view.best_replicated([save.records[-1] for save in later]))
-    return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *best]
+    return [*later[-1:], *islice(copied, 1), *islice(nearly, 1), *islice(unreachable, 1), *best]
 
 
 def _has_replicated_share(view: StreamView, save: Save) -> bool:

@@ -113,5 +113,12 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         "return save.key",
         "tests/protocol/core/test_save_history.py",
     ),
-    Mutant(LOSING, "retires a save whose copies it has not heard of", _RETENTION, "*islice(nearly, 1), ", "", _COPIES),
+    Mutant(
+        LOSING,
+        "retires a save whose copies it has not heard of",
+        _RETENTION,
+        "*islice(nearly, 1), *islice(unreachable, 1), ",
+        "",
+        _COPIES,
+    ),
 )

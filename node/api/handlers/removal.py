@@ -31,7 +31,7 @@ from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
 from protocol.names import called, folder_name, is_composite, is_folder, kind_in
 from protocol.retention import cleanup, deleting
-from protocol.retention.save_retention import series_in
+from protocol.retention.save_retention import outlives_expiry
 from protocol.shares.records import is_shared
 from protocol.streams import holding
 from protocol.streams.output import is_output
@@ -193,22 +193,10 @@ class RemovalHandler:
     def _outlives_expiry(self, record: Record) -> bool:
         """Whether a run would resume from this version. The newest snapshot of a watched directory always counts."""
         if is_composite(record.name):
-            return record.kind == WATCH_KIND or (is_shared(record) and self._is_newest_save(record))
+            return record.kind == WATCH_KIND or (
+                is_shared(record) and outlives_expiry(self.agent.core.streams, called(record.name))
+            )
         return self.agent.core.policy.series.outlives_expiry(record)
-
-    def _is_newest_save(self, index: Record) -> bool:
-        """Whether a name has a whole save, and no later one of its series has its copies."""
-        view = self.agent.core.streams
-        name = called(index.name)
-        for series in series_in(view, name.rpartition("/")[0]):
-            whole = [save for save in series if save.is_whole]
-            for save in whole:
-                if save.name == name:
-                    return True
-                is_stored_alone = view.backlog.is_alone and all(map(view.is_available, save.indexes.values()))
-                if is_stored_alone or view.has_copies(save.records):
-                    break
-        return False
 
     def _row(self, record: Record, match: str) -> r.MatchRow:
         facts = described(self.agent, record)

@@ -98,6 +98,16 @@ def test_a_save_stays_if_only_the_announcement_of_one_shares_second_copy_may_be_
     assert history.pruned() == ["step-4", "step-2", "step-0"]
 
 
+def test_such_a_save_stays_although_this_node_cannot_reach_its_holder():
+    history = History(1)
+    history.bench.tick(REPAIR_GRACE_MS)
+    for step in range(5):
+        history.add(f"step-{step}", copies=("epsilon",))
+        if step in (1, 2, 4):
+            history.bench.has(*(holding("delta", 10 * history.count + number) for number in (0, 1)))
+    assert history.pruned() == ["step-4", "step-2", "step-0"]
+
+
 def test_a_host_whose_copy_has_stopped_counting_is_no_longer_awaited():
     bench = Bench().boot().connect("beta", "gamma")
     part = post(bench, ShareWriter(bench.core.streams, STEP, JOB, "1").add(*content(1)))
