@@ -102,6 +102,8 @@ class FakeConnection:
 
     reused = False
 
+    closes = False
+
     def __init__(self, peer: str, deed: Deed) -> None:
         self.peer = peer
         self.stream = FakeStream(peer, deed)
