@@ -78,7 +78,6 @@ SLOW_TESTS: Table = {
         "test_a_storm_loses_nothing_durable_and_is_repaired_within_three_minutes[4]",
     ),
     "chaos/test_transfer_kills.py": ("test_everything_arrives_intact_after_four_kills",),
-    "client/test_client.py": ("test_a_coordinator_syncs_artifacts_that_it_does_not_hold",),
     "client/test_client_faults.py": (
         "test_the_client_works_with_an_agent_of_the_first_release",
         "test_a_notebook_joins_starts_and_stops_an_agent",
@@ -151,7 +150,6 @@ SLOW_TESTS: Table = {
         "test_files_that_a_job_deletes_or_replaces_are_evicted_once_the_bucket_has_them",
         "test_a_second_run_reuses_the_prefix",
     ),
-    "e2e/test_cleanup.py": ("test_another_machine_frees_the_space_in_a_bucket",),
     "e2e/test_data.py": (
         "test_an_origin_that_dies_mid_transfer_sends_the_rest_after_its_restart",
         "test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder",
@@ -159,7 +157,6 @@ SLOW_TESTS: Table = {
     "e2e/test_dbsearch.py": ("test_a_database_that_only_released_agents_store_is_reported_and_can_be_fetched",),
     "e2e/test_downloads.py": (
         "test_a_killed_get_of_a_live_database_continues_in_its_destination",
-        "test_a_killed_get_of_many_files_continues_in_its_destination",
     ),
     "e2e/test_failing_store.py": (
         "test_an_agent_whose_data_directory_fails_exits_with_an_error_and_replicates_after_a_restart",
@@ -182,7 +179,6 @@ SLOW_TESTS: Table = {
     "e2e/test_growing_replica.py": (
         "test_a_reader_always_finds_the_database_while_it_outgrows_its_whole_versions[ro]",
     ),
-    "e2e/test_guest_quota.py": ("test_a_refused_file_is_uploaded_once_after_the_quota_is_raised",),
     "e2e/test_guests.py": ("test_self_play", "test_a_guest_with_a_small_quota_restarts_from_zero_and_goes_back"),
     "e2e/test_large_transfers.py": ("test_a_get_whose_version_is_pruned_returns_the_newer_one",),
     "e2e/test_links.py": (
@@ -206,7 +202,7 @@ SLOW_TESTS: Table = {
     ),
     "e2e/test_new_user.py": ("test_from_the_first_command_to_uninstalling",),
     "e2e/test_old_roots.py": ("test_a_watch_that_no_peer_stores_is_read_from_its_own_root",),
-    "e2e/test_partial_restores.py": ("test_a_damaged_save_of_two_hosts", "test_damaged_parts_in_a_bucket"),
+    "e2e/test_partial_restores.py": ("test_damaged_parts_in_a_bucket",),
     "e2e/test_progress.py": ("test_progress_rises_under_an_egress_limit_and_names_the_limit[pulled]",),
     "e2e/test_quick_start.py": ("test_the_quick_start_finishes_its_run_and_leaves_an_issuer",),
     "e2e/test_ranges.py": ("test_older_agents_serve_and_read_ranges",),
@@ -214,7 +210,6 @@ SLOW_TESTS: Table = {
         "test_an_orbax_checkpoint_arrives_intact_and_loads",
         "test_a_finished_wandb_run_is_complete",
     ),
-    "e2e/test_recovery.py": ("test_a_database_with_a_damaged_segment_returns_while_its_pages_survive",),
     "e2e/test_recovery_advice.py": (
         "test_a_fleet_that_was_off_for_a_hundred_days_starts_again_and_survives_its_first_issuer",
         "test_a_clone_an_unlisted_node_and_a_host_that_never_started",
@@ -255,7 +250,6 @@ SLOW_TESTS: Table = {
     "e2e/test_run_inputs.py": (
         "test_a_run_without_a_snapshot_keeps_its_versions_and_a_deleted_one_does_not",
         "test_the_command_does_not_start_without_its_inputs_or_with_inputs_among_its_outputs",
-        "test_all_hosts_of_a_job_get_the_same_version",
         "test_a_second_guest_gets_a_large_input_that_was_rewritten_on_the_only_node",
     ),
     "e2e/test_run_late_finish.py": (
@@ -277,12 +271,10 @@ SLOW_TESTS: Table = {
     "e2e/test_run_other_runs.py": ("test_the_saves_of_a_deleted_run_are_not_inherited",),
     "e2e/test_run_resuming.py": (
         "test_a_bucket_keeps_every_directory",
-        "test_workers_that_torchrun_restarts_get_the_current_checkpoint",
         "test_a_directory_that_is_overwritten_without_a_read_is_not_resumed",
     ),
     "e2e/test_safe.py": (
         "test_when_machines_shut_down_one_by_one_the_last_is_not_safe",
-        "test_destroying_a_machine_that_was_reported_safe_loses_nothing",
     ),
     "e2e/test_shares.py": (
         "test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts",
@@ -310,11 +302,9 @@ SLOW_TESTS: Table = {
     "e2e/test_stream_backups.py": (
         "test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk",
         "test_a_live_database_costs_few_requests_and_is_a_plain_file_too",
-        "test_a_run_moves_between_lone_nodes_through_a_bucket",
     ),
     "e2e/test_stream_history.py": (
         "test_a_directory_can_be_fetched_as_it_was_before_most_files_were_deleted",
-        "test_a_database_expires_only_when_it_is_unchanged_and_two_clocks_agree",
     ),
     "e2e/test_swarm.py": (
         "test_a_broadcast_survives_receivers_that_die_mid_transfer",
