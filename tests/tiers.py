@@ -155,9 +155,7 @@ SLOW_TESTS: Table = {
         "test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder",
     ),
     "e2e/test_dbsearch.py": ("test_a_database_that_only_released_agents_store_is_reported_and_can_be_fetched",),
-    "e2e/test_downloads.py": (
-        "test_a_killed_get_of_a_live_database_continues_in_its_destination",
-    ),
+    "e2e/test_downloads.py": ("test_a_killed_get_of_a_live_database_continues_in_its_destination",),
     "e2e/test_failing_store.py": (
         "test_an_agent_whose_data_directory_fails_exits_with_an_error_and_replicates_after_a_restart",
     ),
@@ -273,9 +271,7 @@ SLOW_TESTS: Table = {
         "test_a_bucket_keeps_every_directory",
         "test_a_directory_that_is_overwritten_without_a_read_is_not_resumed",
     ),
-    "e2e/test_safe.py": (
-        "test_when_machines_shut_down_one_by_one_the_last_is_not_safe",
-    ),
+    "e2e/test_safe.py": ("test_when_machines_shut_down_one_by_one_the_last_is_not_safe",),
     "e2e/test_shares.py": (
         "test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts",
         "test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts",
@@ -303,9 +299,7 @@ SLOW_TESTS: Table = {
         "test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk",
         "test_a_live_database_costs_few_requests_and_is_a_plain_file_too",
     ),
-    "e2e/test_stream_history.py": (
-        "test_a_directory_can_be_fetched_as_it_was_before_most_files_were_deleted",
-    ),
+    "e2e/test_stream_history.py": ("test_a_directory_can_be_fetched_as_it_was_before_most_files_were_deleted",),
     "e2e/test_swarm.py": (
         "test_a_broadcast_survives_receivers_that_die_mid_transfer",
         "test_a_source_that_is_killed_halfway_resumes_after_its_restart",
