@@ -15,7 +15,7 @@ from protocol.composites import Position, position_of
 from protocol.events import Declare
 from protocol.holds import Cause, Hold
 from protocol.retention import keeping
-from protocol.retention.keeping import HOUR_MS, Authorship, Kept, Point, Protected, Rule
+from protocol.retention.keeping import HOUR_MS, Authorship, Kept, Point, Protected, Rule, Start
 from protocol.retention.regressions import regressions_in
 from protocol.retention.starts import starts_in
 from protocol.streams import holding, order
@@ -60,7 +60,7 @@ class WatchPolicy:
         self._durable: dict[str, bool] = {}
         self._current = order.snapshots_of(view, stream)[:1]
         self.protected = self._protected(suspects)
-        self._starts = starts_in(view, resumable_points(history))
+        self._starts = [*starts_in(view, resumable_points(history)), *self._abandoned_starts()]
 
     def __call__(self, history: Sequence[Record]) -> list[Record]:
         return [kept.index for kept in self.explain(history)]
@@ -98,6 +98,16 @@ class WatchPolicy:
         kept = self.explain(self._history)
         protected = [each for each in self.protected if not self._saves_current(each)]
         return keeping.changes(releasable(self._view, protected, kept), kept)
+
+    def _abandoned_starts(self) -> Iterator[Start]:
+        """Yield the starts before each protected end of a branch, to which a user may return. They rank last."""
+        continued = {index.key for index in self._history}
+        ends = [each.point.index for each in self.protected if each.point.index.key not in continued]
+        for end in ends:
+            branch = [index for index in order.history_of(self._view, end) if index.key not in continued]
+            for start in starts_in(self._view, resumable_points(branch)):
+                if self._is_durable(start.point.index):
+                    yield replace(start, is_preferred=False)
 
     def _saves_current(self, protected: Protected) -> bool:
         return protected.point.index in self._current and self._view.retirements.saves_result(protected.hold)

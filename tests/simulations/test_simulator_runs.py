@@ -51,6 +51,12 @@ def test_a_save_that_a_rollback_abandoned_may_expire_before_its_writer_returns()
     assert (report.violations, "run_rolled_back" in dict(report.bites)) == ((), True)
 
 
+def test_the_start_of_an_abandoned_attempt_stays_for_a_user_who_undoes_the_rollback() -> None:
+    report = run("runs-bucket", seed=1014603227286)
+    assert report.violations == ()
+    assert dict(report.bites)["run_rolled_back"] >= 2
+
+
 def scripted() -> World:
     """Return a cluster of three members without faults, in which only the attempts of `play` run."""
     options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
