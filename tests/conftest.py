@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from node.demo import local_fleet
 from node.demo.local_fleet import LocalFleet
 from node.host.fast_start import YOUNG_OBJECTS_MAX
 from tests import tiers
@@ -137,3 +138,11 @@ def pytest_runtest_makereport(item):
     if report.failed:
         report.sections += [(str(fleet.folder), agents.logged_problems(fleet)) for fleet in agents.CLUSTERS]
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_ports() -> None:
+    """Give each worker ports of its own. Two workers that reach the same port would collide in test after test."""
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    local_fleet._ports = (port for port in local_fleet._all_ports() if port % workers == worker)
