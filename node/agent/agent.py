@@ -360,6 +360,7 @@ class Agent(AgentContext):
             self.core.capabilities.without_folders,
             self._is_durable,
             self.committer.committed,
+            self.clock,
         )
 
     def _is_durable(self, digest: Digest) -> bool:

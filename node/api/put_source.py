@@ -16,7 +16,6 @@ from urllib.parse import unquote_to_bytes
 
 from node.api import responses as r
 from node.directories.marks import BYTES, is_directory
-from node.ingest.wall_clock import save_time_meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
 from protocol.names import called, is_folder
@@ -40,7 +39,7 @@ def stated_meta(request: PutRequest) -> Meta:
     except (ValueError, RecursionError) as error:
         raise ApiError(f"put: 'meta' is not a list of fields: {error}", EXIT_USAGE) from error
     modified = number_in(stated, MODIFIED)
-    times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
+    times = () if modified is None else ((MODIFIED, modified),)
     numbers, directory = text_in(stated, ON_DISK), directory_hash(stated_source(request))
     listing = ((ON_DISK, numbers), (LISTED_DIRECTORY, directory))
     rotated = (ROTATED_MARK, *listing) if directory and 0 < len(numbers.encode()) <= ON_DISK_MAX else (ROTATED_MARK,)

@@ -240,7 +240,8 @@ class Directories:
         totals = ((marks.BYTES, found.archive_size()), (marks.FILES, found.count), (MODIFIED, found.mtime_ns))
         umask = umask_meta_above(context.store.root, request.path, found.occupied())
         content = context.blobstore.accept_bytes(listing.index.encode(), MODE)
-        return _NewIndex(content, (*totals, *umask))
+        save_time = context.clock.snapshot_time_meta(found.mtime_ns)
+        return _NewIndex(content, (*totals, *umask, *save_time))
 
     async def _reusable_listing(self, session: _Session) -> Listing | None:
         """Return the listing of the writer's last snapshot, so that unchanged files need not be read or stored again.

@@ -33,7 +33,7 @@ from node.ingest.scan import FileSeen
 from node.ingest.sqlite.scheduler import SnapshotScheduler
 from node.ingest.stability import FileIdentity, has_log
 from node.ingest.unprotected import WAITING
-from node.ingest.wall_clock import save_time_meta
+from node.ingest.wall_clock import SteadyClock
 from node.ingest.watcher import Watcher
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
@@ -98,6 +98,7 @@ class Ingestor:
     without_folders: Callable[[], Sequence[NodeId]] = tuple  # members without support for directory artifacts
     is_durable: Callable[[Digest], bool] = lambda digest: True
     committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # waits for all posted events to commit or fail
+    clock: SteadyClock = field(default_factory=SteadyClock)
     # set by the speculative uploader
     rank_alias: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
@@ -569,7 +570,7 @@ class Ingestor:
             self.report(Report("warning", "begun_anew", reset.message))
         meta = taken.meta + accepted.meta + reset.note + self.rank_alias(name, accepted.digest, accepted.leaves)
         if accepted.place is not None:
-            meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
+            meta += self.clock.save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0
         if isinstance(accepted.source, PrivateCopy) or self.blobstore.store.shared or self.failures.wanted:
             number, answer = self.request()

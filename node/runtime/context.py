@@ -25,6 +25,7 @@ from node.bulk.server import BulkServer
 from node.bulk.throttle import Throttle
 from node.bulk.transfers import Transfers
 from node.ingest.ingestor import Ingestor
+from node.ingest.wall_clock import SteadyClock
 from node.network.listener import Listener
 from node.network.sessions import Sessions
 from node.pki.identity import Identity
@@ -118,7 +119,7 @@ class AgentContext:
         self.manifest_health = ManifestHealth(directory, self.report)
         self.token_store = TokenStore(identity.folder / TOKENS_FILE)
         self.started = time.monotonic()
-        self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
+        self.clock = SteadyClock()
         self.revocations: dict[str, int] = {}
         self.exposures: dict[str, int] = {}  # see `node.pki.token_entries`
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
@@ -145,7 +146,7 @@ class AgentContext:
 
     def now_ms(self) -> int:
         """Return milliseconds since 1970. The value advances monotonically, so clock jumps move no deadline."""
-        return self._wall_ms + int(time.monotonic() * 1000)
+        return self.clock.now_ms()
 
     def post(self, event: e.Event) -> None:
         """Pass an event to the protocol state machine and perform the I/O it requests. Nested events are queued."""

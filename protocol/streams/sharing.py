@@ -150,9 +150,19 @@ class ShareWriter:
         return Put(0, part_name(self.name, position), digest, blake3, size, MODE, source, meta=meta)
 
     def index(
-        self, digest: Digest, blake3: Digest, size: int, source: Source, needs: Collection[Digest], share: Share
+        self,
+        digest: Digest,
+        blake3: Digest,
+        size: int,
+        source: Source,
+        needs: Collection[Digest],
+        share: Share,
+        step_ms: int = 0,
     ) -> Put:
-        """Return the event that commits the share. Raises RetiredSaveError and MissingPartsError."""
+        """Return the event that commits the share. Raises RetiredSaveError and MissingPartsError.
+
+        `step_ms` is how far the wall clock, which dates the share, is ahead of the core's clock.
+        """
         self.require_kept()
         if missing := [each for each in needs if each not in self._numbers]:
             raise MissingPartsError(self.name, missing)
@@ -161,7 +171,9 @@ class ShareWriter:
             numbers = Numbers.of(self._numbers.values()).widened(NEEDS_CHARACTERS_MAX)
         job = self.job
         share = replace(share, job=job.id, hosts=job.hosts, world=job.world, ranks=str(Numbers.of(job.ranks)))
-        saved = saved_stamp(self._replaced) if self._replaced else self._ordered_ms(share.saved_ms) << COUNTER_BITS
+        saved = (
+            saved_stamp(self._replaced) if self._replaced else self._ordered_ms(share.saved_ms, step_ms) << COUNTER_BITS
+        )
         meta = (*share.meta(), (NEEDS, str(numbers)), (SAVED, saved), *self._meta(0))
         if not job.host:
             meta = (*meta, *self._ancestry(stamp_ms(saved)))
@@ -196,7 +208,7 @@ class ShareWriter:
             trained = last.trained
         return (TRAINED, min(trained, GENERATION_MAX) + 1), (JOB_SAVES, job_saves + 1), (JOB_MS, job_ms)
 
-    def _ordered_ms(self, saved_ms: int) -> int:
+    def _ordered_ms(self, saved_ms: int, step_ms: int) -> int:
         """Return the time that orders a share in its generation: this host's, plus the lead of the clocks it has seen.
 
         A known share that is dated in the future was saved earlier, by a faster clock, so this one must rank above it.
@@ -210,5 +222,8 @@ class ShareWriter:
             if share is not None and (share.job != self.job.id or host_of(index) == self.job.host):
                 dates.append(date_ms)
                 leads += [max(0, date_ms - share.saved_ms)] if share.job == self.job.id else []
+        if step_ms < 0:  # after a step forward, the limit of `now_ms` has corrected the time
+            steady_ms = min(saved_ms - step_ms, ctx.now_ms)
+            leads.append(stamp_ms(ctx.clock.stamp_at(steady_ms)) - saved_ms)
         lead_ms = max(leads, default=stamp_ms(ctx.clock.stamp_at(saved_ms)) - saved_ms)
         return max([saved_ms + lead_ms, *(date_ms + 1 for date_ms in dates if date_ms > ctx.now_ms + lead_ms)])

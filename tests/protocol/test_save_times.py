@@ -127,8 +127,9 @@ def test_results_added_to_a_directory_do_not_change_its_save_time(tmp_path: Path
 
 def test_file_times_are_corrected_for_a_step_of_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     now_ns, hour_ns = time.time_ns(), 3_600 * 10**9
-    assert wall_clock.save_time_meta(now_ns, now_ns) == ()
+    clock = wall_clock.SteadyClock()
+    assert clock.save_time_meta(now_ns, now_ns) == ()
     real = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real() - hour_ns)
-    ((key, steady_ns),) = wall_clock.save_time_meta(now_ns - hour_ns, now_ns - hour_ns)
+    ((key, steady_ns),) = clock.save_time_meta(now_ns - hour_ns, now_ns - hour_ns)
     assert (key, round((steady_ns - now_ns) / 1e9)) == (SAVED_NS, 0)

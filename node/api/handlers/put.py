@@ -113,6 +113,8 @@ class PutHandler:
         asked, impossible = self.policy.copies_beyond_policy(kind, request)
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta
+        if (modified_ns := number_in(meta, MODIFIED)) is not None:
+            meta += self.agent.clock.save_time_meta(modified_ns, modified_ns)
         source = stated_source(request)
         meta += source_meta(source) + located
         if _is_sent_ahead(request):

@@ -282,7 +282,10 @@ class ShareUpload:
         needs = [part.digest for part in self.listing.index.parts.values()]
         try:
             await wal_space(self._context)
-            event = self.writer.index(content.digest, content.blake3, content.size, content.source, needs, share)
+            step_ms = self._context.clock.step_ns() // 1_000_000
+            event = self.writer.index(
+                content.digest, content.blake3, content.size, content.source, needs, share, step_ms
+            )
             return await ask_put(self._context, event)
         finally:
             release(self._context, content)

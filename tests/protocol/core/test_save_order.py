@@ -78,3 +78,16 @@ def test_only_a_later_attempt_s_checkpoint_replaces_a_save():
     (save,) = history.bench.core.streams.saves_below(RUN)
     assert [is_continued(save, Rollback(), [snapshot(generation)]) for generation in (1, 2, 3)] == [False, False, True]
     assert [has_advanced(path, "step-5") for path in ("step-4", "step-6", "eval/step-6")] == [False, True, False]
+
+
+@pytest.mark.parametrize("step_ms", [-DAY_MS, DAY_MS])
+def test_a_job_keeps_its_order_across_a_step_of_the_wall_clock(step_ms):
+    history = History(1)
+    bench = history.bench
+    commit(bench, OURS, "step-1", 101, NOW)
+    for step in (2, 3):
+        bench.tick(1_000)
+        saved_ms = bench.now_ms
+        commit(bench, OURS, f"step-{step}", 100 + step, saved_ms + step_ms, step_ms)
+    assert steps(history) == [3, 2, 1]
+    assert bench.core.streams.saves_below(RUN)[0].time_ms == saved_ms

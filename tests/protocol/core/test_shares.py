@@ -245,10 +245,10 @@ def test_saves_on_an_absent_disk_are_not_displaced_by_saves_without_copies():
     assert history.pruned()[-3:] == ["step-3", "step-2", "step-1"]
 
 
-def commit(bench, job, step, number, saved_ms):
+def commit(bench, job, step, number, saved_ms, step_ms=0):
     """Commit a share without files on the bench's node, and return its index."""
     writer = ShareWriter(bench.core.streams, f"{RUN}/{step}", job, "1")
-    return post(bench, writer.index(*content(number), (), Share(saved_ms=saved_ms, keep_last=1)))
+    return post(bench, writer.index(*content(number), (), Share(saved_ms=saved_ms, keep_last=1), step_ms))
 
 
 @pytest.mark.parametrize("ahead_ms", [60_000, 24 * 3_600_000])
