@@ -21,11 +21,11 @@ from node.runtime.polling import next_poll
 from node.transports.ssh import reach
 from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
-from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
+from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, is_index, retired_epoch
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
-from protocol.names import is_composite, is_folder
+from protocol.names import called, is_composite, is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
 from protocol.retention import erasure
 from protocol.values import NodeId, Record, RecordKey, State
@@ -101,6 +101,9 @@ class BackupScheduler:
             if self.job is not None:
                 self.job.cancel("the backup has ended")  # stops a thread that is still running at shutdown
             self.job = None
+        if outcome.failed and not why:
+            advice = "check that its holders are up, and that this node is below its disk cap"
+            why = Reason(Code.TRANSFER_FAILED, f"{outcome.failed[0]} could not be copied; {advice}")
         state = FAILED if why else DONE
         totals = outcome.files, outcome.size_bytes, left
         await self._publish(storage, Attempt(self.context.node, occurrence, state, int(time.time()), *totals, why))
@@ -111,7 +114,10 @@ class BackupScheduler:
             self.context.report(Report("info", "external_done", text))
 
     async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[Reason, int]:
-        """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent."""
+        """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent.
+
+        `outcome.failed` gets those of them that make the backup incomplete, so that the next node tries them.
+        """
         if storage.url:
             uploads = self.buckets.each.get(storage)
             return await self._copy_to_bucket(uploads, outcome) if uploads else (CONFIG_CHANGED, 0)
@@ -150,11 +156,13 @@ class BackupScheduler:
         async for page in uploads.pages():
             results = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
             outcome.files, outcome.size_bytes = uploads.files - files, uploads.size_bytes - size_bytes
-            left += sum(not result.url for result in results)
+            left += self._note_unsent([result.record for result in results if not result.url], outcome)
             if uploads.trouble:
                 return uploads.trouble, left
         for stream in self.context.core.streams.names():
-            left += bool(await uploads.streams.store_plain_file(stream))
+            if await uploads.streams.store_plain_file(stream):
+                outcome.failed.append(stream)
+                left += 1
         outcome.files, outcome.size_bytes = uploads.files - files, uploads.size_bytes - size_bytes
         return NO_REASON, left
 
@@ -162,14 +170,24 @@ class BackupScheduler:
         """Back up local artifacts in batches, then fetch and back up the others singly. Return the failure count."""
         path_of = self.context.blobstore.path_of
         here = [Item(each, path) for each in wanted if (path := await asyncio.to_thread(path_of, each.digest))]
-        left = len((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
+        failed = set((await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))).failed)
         ours = {item.record.key for item in here}
         for record in wanted:
             if record.key not in ours:
                 one = await self._fetch_and_send(copy, record)
                 outcome.files, outcome.size_bytes = outcome.files + one.files, outcome.size_bytes + one.size_bytes
-                left += len(one.failed)
-        return left
+                failed.update(one.failed)
+        return self._note_unsent([record for record in wanted if record.name in failed], outcome)
+
+    def _note_unsent(self, unsent: Collection[Record], outcome: Outcome) -> int:
+        """Count unsent versions. One that was replaced, deleted or lost for good does not make the backup fail."""
+        core = self.context.core
+        for record in unsent:
+            exists = core.streams.is_reachable(record.digest) or core.backlog.may_return(record.digest)
+            is_part = is_composite(record.name) and not is_index(record.name)  # its snapshot may be unfinished
+            if exists and not is_part and core.ctx.current(record.name) == record:
+                outcome.failed.append(called(record.name))
+        return len(unsent)
 
     async def _copy_streams(self, copy: SshBackup, outcome: Outcome) -> int:
         """Back up and prune every stream, also the deleted ones. Return the failure count."""
@@ -185,9 +203,13 @@ class BackupScheduler:
             try:
                 await copier.survey()
                 uploaded, pruned = await copier.upload(), await copier.prune()
-                left += not (uploaded and pruned)
+                has_failed = copier.has_skipped_snapshot()
+                left += has_failed or not (uploaded and pruned)
             except BucketError:  # another node deleted parts meanwhile
+                has_failed = True
                 left += 1
+            if has_failed:
+                outcome.failed.append(stream)
             outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes
         return left
 
@@ -205,6 +227,7 @@ class BackupScheduler:
                 except StoreError:
                     one = Outcome(failed=[stream])
                 outcome.files, outcome.size_bytes = outcome.files + one.files, outcome.size_bytes + one.size_bytes
+                outcome.failed += one.failed
                 left += len(one.failed)
         return left
 

@@ -173,13 +173,14 @@ def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_pat
                 (facts,) = fleet.ask("b", "status")["external"]
                 return bool(facts["done_for"]) and {"set.npz", "step"} <= set(copied(there))
 
+            def runner() -> str | None:
+                """An earlier run may have failed, because it knew an artifact before its holders."""
+                last = fleet.ask("c", "status")["external"][0]["last"]
+                return last["node"] if last and last["state"] in ("done", "running") else None
+
             # A backup run starts every minute, possibly before the node knows both artifacts.
             fleet.until(done, "the backups are made and announced", 3 * GENEROUS_SECONDS)
-            last = fleet.until(
-                lambda: fleet.ask("c", "status")["external"][0]["last"], "c has heard of a run", GENEROUS_SECONDS
-            )
-            assert last["node"] in ("a", "b", "c")
-            assert last["state"] in ("done", "running")
+            assert fleet.until(runner, "c has heard of a run", GENEROUS_SECONDS) in ("a", "b", "c")
             assert fleet.spore("a", "rm", "npz/set.npz").returncode == 0
             notes = there / ".spore-verified"
             fleet.until(

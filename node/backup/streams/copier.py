@@ -42,6 +42,7 @@ class StreamCopier:
         self.stream, self.archive = stream, StreamArchive(target, folder_of(stream))
         self.files = self.size_bytes = 0  # the snapshots and the bytes that were uploaded
         self._uploaded: set[str] = set()  # parts that no document lists yet
+        self._unread: list[Record] = []  # the indexes whose content the last upload could not read
         self._cleared = False  # the checkpoints that this one replaces were deleted
 
     async def survey(self) -> Inventory:
@@ -54,21 +55,20 @@ class StreamCopier:
         A snapshot whose content is out of reach is skipped, since it may have been retired meanwhile.
         """
         await self._store_controls()
-        epochs, done, whole = self._view.epochs(self.stream), 0, True
+        epochs, done = self._view.epochs(self.stream), 0
+        self._unread = []
         # A retirement from during the upload may cover the snapshot itself, and a restore would then skip it.
         retirements = planning.retirements_of(self._view, self.stream, epochs)
         known = {index.key for epoch in epochs.values() for index in epoch.indexes.values()}
         for records in planning.lacking(epochs, self.archive.inventory, self._is_reachable):
             if done >= SNAPSHOTS_MIN and any(index.key not in known for index in self._view.snapshots(self.stream)[:1]):
                 return False
-            if not self._context.core.ctx.knows_record(records[-1]) or self._view.retirements.covers(records[-1]):
-                continue
-            if self._is_stored_as_deleted(records[-1]):
+            if not self._is_wanted(records[-1]):
                 continue
             try:
                 bundles = await self.store(records)
             except (NoBytesError, BlobChangedError):
-                whole = False
+                self._unread.append(records[-1])
                 continue
             snapshot = Snapshot(tuple(records), bundles, planning.ancestry(retirements, epochs, records[-1]))
             await self._in_thread(partial(self.archive.add_snapshot, snapshot))
@@ -76,7 +76,21 @@ class StreamCopier:
             self._uploaded.difference_update(map(snapshot.key_of, records))
             self.files, done = self.files + 1, done + 1
             stored()
-        return whole
+        return not self._unread
+
+    def has_skipped_snapshot(self) -> bool:
+        """Whether the last upload left out a kept snapshot, because a read failed or its holders are down for now."""
+        epochs = self._view.epochs(self.stream)
+        inventory = self.archive.inventory
+        skipped = [*self._unread]
+        for records in planning.lacking(epochs, inventory, lambda record: self._view.backlog.may_return(record.digest)):
+            if not all(inventory.locate(record) or self._is_reachable(record) for record in records):
+                skipped.append(records[-1])
+        return any(map(self._is_wanted, skipped))
+
+    def _is_wanted(self, index: Record) -> bool:
+        is_kept = self._context.core.ctx.knows_record(index) and not self._view.retirements.covers(index)
+        return is_kept and not self._is_stored_as_deleted(index)
 
     async def _store_controls(self) -> None:
         if known := backup_controls.known_controls(self._view, self.stream):
