@@ -1,10 +1,12 @@
 """Tests the step from which hosts resume if each of them writes its own checkpoints."""
 
+import os
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from blake3 import blake3
 
 from node.ipc.errors import CommandError
 from node.run.hosts.agreement import _later_paths
@@ -12,12 +14,15 @@ from node.run.hosts.own_steps import step_ids_of
 from node.run.hosts.plain_checkpoints import steps_of
 from node.run.hosts.rendezvous import Note
 from node.run.hosts.resume_point import BEFORE_FIRST_STEP, Chooser, ResumePoint
+from node.run.hosts.saves import Saves
 from node.run.restoring.resume import Resumption
 from node.watch.checkpoints import Found
 from protocol.errors import Code
 from protocol.steps import newest_of, step_of
 from storage.snapshots.listing import Listing
 from tests.support.error_codes import raises_code
+from tests.support.snapshots import Watched
+from tests.support.trees import write
 
 
 def saved(names, host):
@@ -111,3 +116,17 @@ def test_a_save_that_keeps_failing_is_skipped_only_with_force(tmp_path, monkeypa
     with nullcontext() if force else raises_code(CommandError, Code.UNAVAILABLE):
         chooser.note_failure(["step-2"], "its holder is down")
     assert chooser.choose_saves(Listing()) == (rows[1:] if force else rows[:1])
+
+
+@pytest.mark.parametrize("is_saved_again", [False, True])
+def test_a_sparse_copy_of_a_save_is_no_new_checkpoint(tmp_path, monkeypatch, is_saved_again):
+    watched = Watched(tmp_path)
+    path = write(watched.top / "last/buffer", b"first")
+    os.truncate(path, 1 << 20)
+    os.utime(path, ns=(0, 10**9))
+    file = {"path": "buffer", "size": 1 << 20, "mtime_ns": 10**9, "blake3": blake3(path.read_bytes()).hexdigest()}
+    monkeypatch.setattr(Saves, "_files_of", lambda *_: [file])
+    if is_saved_again:
+        os.truncate(write(path, b"later"), 1 << 20)
+    assert not watched.snapshot().pending
+    assert Saves(tmp_path, "run7", watched.top).is_copied_in({"path": "last"}, watched.listing) != is_saved_again
