@@ -93,6 +93,8 @@ class RunReader(ChangeReader):
             if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
                 gate.require_closed(save, record)
                 gate.require_undoubted(save, self._finder, record, self._settings)
+            elif not state.lacks and self._finder.outdated_weights(save):
+                gate.require_undoubted(save, self._finder, record, self._settings)
             if state.is_unconfirmed:
                 state = self._without_framework(save, state)
             state = super()._require_ready(path, state, changes, quiet_seconds)
