@@ -6,7 +6,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
-from protocol.retention import making_space
+from protocol.retention import making_space, save_rollback
 from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS
 from protocol.streams import holding
 from protocol.streams.summary import Summary
@@ -115,3 +115,15 @@ def test_a_new_node_exits_once_another_machine_keeps_claiming_its_name() -> None
 
     assert not exits_after_claim(2), "the first claim may be from this node's earlier run"
     assert exits_after_claim(3)
+
+
+def test_the_start_of_an_abandoned_job_stays_for_a_user_who_undoes_the_rollback():
+    run = test_save_history.Run()
+    run.save("first", 1)
+    run.save("longest", 2, 3, 4, 5)
+    run.save("abandoned", 6)
+    run.post(save_rollback.to_saves(run.view, test_save_history.RUN, run.named("step-1")))
+    run.save("after the rollback", 2, 3)
+    run.post(save_rollback.to_saves(run.view, test_save_history.RUN, run.named("step-6")))
+    run.save("after undoing it", 7, 8)
+    assert {name for name, _ in run.kept()} == {"1", "3", "5", "6", "8"}
