@@ -272,7 +272,7 @@ class SaveFinder:
         return size < smallest * (1 if is_constant else SIZE_RATIO_MIN)
 
     def missing_file(self, save: Save) -> str:
-        """Return the pattern of a file that all recent saves have and this one lacks, or ""."""
+        """Return the pattern or path of a file that all recent saves have and this one lacks, or ""."""
         if save.halves or save.missing_half:
             return max(map(self.missing_file, save.halves), default=save.missing_half)
         if weights := self.outdated_weights(save):
@@ -291,7 +291,7 @@ class SaveFinder:
         return min(missing, default="")
 
     def outdated_weights(self, save: Save) -> str:
-        """Return the pattern of weights that followed a `config.json` in the last save, but not yet in this one, or "".
+        """Return the path of weights that followed a `config.json` in the last save, but not yet in this one, or "".
 
         `save_pretrained` writes them in that order. No other document begins a save, as it may be written by itself.
         """
@@ -302,9 +302,10 @@ class SaveFinder:
             folder = parent_of(path)
             for pattern in filter(_PRETRAINED_WEIGHTS.fullmatch, self._names_by_pattern(folder)):
                 for old in self._last_with_pattern(folder, pattern):
-                    has_followed = old.mtime_ns >= config.mtime_ns and is_near(old, config, save)
-                    if has_followed and old.path not in save.files and os.path.exists(f"{self._root}/{old.path}"):
-                        return joined(folder, pattern)
+                    is_newer = old.mtime_ns >= config.mtime_ns
+                    exists = os.path.exists(f"{self._root}/{old.path}")
+                    if is_newer and exists and old.path not in save.files and is_near(old, config, save):
+                        return old.path
         return ""
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:

@@ -89,17 +89,14 @@ class StreamCopier:
         return any(map(self._is_wanted, skipped))
 
     def _is_wanted(self, index: Record) -> bool:
+        """Whether to upload a snapshot. A deleted one that is in the backup already would lose its mark."""
+        stored = (each.index for each in self.archive.inventory.complete.values())
         is_kept = self._context.core.ctx.knows_record(index) and not self._view.retirements.covers(index)
-        return is_kept and not self._is_stored_as_deleted(index)
+        return is_kept and not (self._view.trash.hides(index) and index in stored)
 
     async def _store_controls(self) -> None:
         if known := backup_controls.known_controls(self._view, self.stream):
             await self._in_thread(partial(self.archive.add_controls, known))
-
-    def _is_stored_as_deleted(self, index: Record) -> bool:
-        """Whether a deleted snapshot is in the backup already. Storing it again would remove its mark."""
-        stored = (each.index for each in self.archive.inventory.complete.values())
-        return self._view.trash.hides(index) and index in stored
 
     def _is_reachable(self, record: Record) -> bool:
         return self._view.is_reachable(record.digest)

@@ -6,7 +6,6 @@ A save is one checkpoint directory that several hosts wrote. Each host's files i
 from __future__ import annotations
 
 import os
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,7 +28,7 @@ from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code
 from storage.portable.shares import PARTIAL, Row, clashes, needs_of
 from storage.portable.walk import files_below, ignore_error
-from storage.snapshots.entries import HOLE, Entry
+from storage.snapshots.entries import HOLE
 from storage.snapshots.listing import Listing
 
 
@@ -122,14 +121,18 @@ class Saves:
         """Whether each file that a snapshot has at a save's path is one of the save's, apart from logs.
 
         Such a snapshot has only stored a restored copy of the save, and no new checkpoint under the same name. It must
-        therefore not count as progress that supersedes the save.
+        therefore not count as progress that supersedes the save. A snapshot's hash leaves out holes, so a sparse file
+        is compared by its size and mtime, which a restore preserves.
         """
-        saved = defaultdict(list)  # hosts may have saved different files at one path
+        saved: set[tuple[str, object]] = set()
         for file in self._files_of(save):
-            saved[f"{save['path']}/{file['path']}"].append(file)
+            path = f"{save['path']}/{file['path']}"
+            saved |= {(path, file["blake3"]), (path, (file["size"], file["mtime_ns"]))}
         for entry in listing.below(save["path"]):
             is_state = entry.type == "f" and not is_log(entry.path)
-            if is_state and not any(_is_copy(entry, file) for file in saved[entry.path]):
+            is_sparse = HOLE in (number for number, _, _ in entry.extents)
+            identity = (entry.size, entry.mtime_ns) if is_sparse else entry.text
+            if is_state and (entry.path, identity) not in saved:
                 return False
         return True
 
@@ -163,13 +166,6 @@ class Saves:
         with Client(self.directory) as client:
             client.ask(request, **arguments)
             yield from client.blocks()
-
-
-def _is_copy(entry: Entry, file: Row) -> bool:
-    """Whether a snapshot's file is a save's. Its hash leaves out holes, so size and mtime identify a sparse one."""
-    if any(number == HOLE for number, _, _ in entry.extents):
-        return (entry.size, entry.mtime_ns) == (file["size"], file["mtime_ns"])
-    return bool(entry.text == file["blake3"])
 
 
 def shares_in(folder: Path) -> list[str]:
