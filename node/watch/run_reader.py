@@ -89,9 +89,8 @@ class RunReader(ChangeReader):
         gate = self._capture.save_gate
         record = self._staging.unclosed
         is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
-        is_compared = save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked))
         try:
-            if is_compared or self._finder.outdated_weights(save):
+            if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
                 gate.require_closed(save, record)
                 gate.require_undoubted(save, self._finder, record, self._settings)
             if state.is_unconfirmed:

@@ -50,7 +50,6 @@ COUNTER_BYTES_MAX = 32  # a text file of this size has a step or a score, and is
 BEST = (-1,)  # the number of the files that have a best model, which is saved apart from the last one
 
 _RANK = re.compile(r"(?:rank|shard|part)[-_]?[0-9]+")
-_PRETRAINED_WEIGHTS = re.compile(r"(?:\w*pytorch_)?model(?:-#-of-#)?\.(?:safetensors|bin)")  # matches a `pattern_of`
 _REUSED_DIRECTORY = re.compile(r"(?:(?:last|latest|best)[-_.]?)?(?:state|model|checkpoint|ckpt|snapshot)?")
 
 
@@ -272,11 +271,9 @@ class SaveFinder:
         return size < smallest * (1 if is_constant else SIZE_RATIO_MIN)
 
     def missing_file(self, save: Save) -> str:
-        """Return the pattern or path of a file that all recent saves have and this one lacks, or ""."""
+        """Return the pattern of a file that all recent saves have and this one lacks, or ""."""
         if save.halves or save.missing_half:
             return max(map(self.missing_file, save.halves), default=save.missing_half)
-        if weights := self.outdated_weights(save):
-            return weights
         if save.is_new_directory:
             recent = [self._files_in(previous, save) for previous in self.predecessors(save.folder)]
         elif save.number == BEST:
@@ -289,24 +286,6 @@ class SaveFinder:
             return ""
         missing = reduce(and_, shapes) - Counter(map(pattern_of, save.files))
         return min(missing, default="")
-
-    def outdated_weights(self, save: Save) -> str:
-        """Return the path of weights that followed a `config.json` in the last save, but not yet in this one, or "".
-
-        `save_pretrained` writes them in that order. No other document begins a save, as it may be written by itself.
-        """
-        for path in save.files:
-            config = self._listing.get(path) if name_of(path) == "config.json" else None
-            if config is None:
-                continue
-            folder = parent_of(path)
-            for pattern in filter(_PRETRAINED_WEIGHTS.fullmatch, self._names_by_pattern(folder)):
-                for old in self._last_with_pattern(folder, pattern):
-                    is_newer = old.mtime_ns >= config.mtime_ns
-                    exists = os.path.exists(f"{self._root}/{old.path}")
-                    if is_newer and exists and old.path not in save.files and is_near(old, config, save):
-                        return old.path
-        return ""
 
     def _files_in(self, previous: Entry, save: Save) -> list[Entry]:
         """Return the files of an earlier directory, without those that an evaluation added to it later."""

@@ -239,51 +239,18 @@ def test_a_file_that_was_left_open_long_before_holds_back_only_a_new_directory(r
     assert run.files()[first] == run.files()[second] == NEW
 
 
-def save_pretrained_earlier(run, config, weights):
-    os.utime(write(run.top / config, b'{"layers": 1}'), (1000, 1000))
-    os.utime(write(run.top / weights, saved(1)), (1001, 1001))
+@pytest.mark.parametrize("folder", ["", "out/", "latest/"])
+@pytest.mark.parametrize("rewritten", [["config.json"], ["config.json", "head.pt"]])
+def test_a_failure_keeps_the_files_beside_frozen_weights(run, folder, rewritten):
+    old = {"config.json": b'{"layers": 1}', "pytorch_model.bin": saved(1), "head.pt": saved(1)}
+    new = {"config.json": b"{}", "head.pt": saved(2)}
+    for seconds, (name, content) in enumerate(old.items(), 1000):
+        os.utime(write(run.top / folder / name, content), (seconds, seconds))
     assert not run.update().pending
-
-
-@pytest.mark.parametrize("folder", ["", "out/", "best_model/", "latest/"])
-@pytest.mark.parametrize("ending", ["weights", "abort", "exit", "pause"])
-def test_a_new_config_waits_for_its_weights(run, monkeypatch, folder, ending):
-    config, weights = f"{folder}config.json", f"{folder}pytorch_model.bin"
-    save_pretrained_earlier(run, config, weights)
-    old = run.files()
-    monkeypatch.setattr("node.watch.save_gate.PAUSE_SECONDS", 3600)
-    write(run.top / config, b"{}")
-    run.update()
-    assert run.files() == old
-    expected = old | {config: b"{}"}
-    if ending == "weights":
-        expected[weights] = write(run.top / weights, saved(2)).read_bytes()
-    if ending == "abort":
-        run.mark(config, Mark.LAST)
-        expected = old | {f"{config}~incomplete": b"{}"}
-        assert interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63)) == [config]
-    if ending == "pause":
-        monkeypatch.setattr("node.watch.save_gate.PAUSE_SECONDS", 0)
-    run.update(ended=ending in ("abort", "exit"))
+    expected = run.files()
+    for name in rewritten:
+        expected[folder + name] = write(run.top / folder / name, new[name]).read_bytes()
+        run.mark(folder + name, Mark.LAST)
+    assert not interrupted_save(str(run.top), run.listing, None, Attempt(0, 2**63))
+    assert not run.update(ended=True).pending
     assert run.files() == expected
-
-
-@pytest.mark.parametrize(("config", "weights"), [("config.json", "model.pt"), ("args.json", "pytorch_model.bin")])
-def test_settings_that_each_attempt_writes_do_not_wait_for_a_save(run, config, weights):
-    save_pretrained_earlier(run, config, weights)
-    write(run.top / config, b"{}")
-    run.mark(config, Mark.LAST)
-    assert not run.update(ended=True).pending
-
-
-def test_a_new_config_waits_for_the_last_shard_of_its_weights(run):
-    first, last = (f"pytorch_model-0000{number}-of-00002.bin" for number in (1, 2))
-    for shard in (first, last):
-        save_pretrained_earlier(run, "config.json", shard)
-    write(run.top / "config.json", b"{}")
-    write(run.top / first, saved(2))
-    for path in ("config.json", first):
-        run.mark(path, Mark.LAST)
-    assert set(run.update(ended=True).pending) == {"config.json", first}
-    write(run.top / last, saved(2))
-    assert not run.update(ended=True).pending
