@@ -183,11 +183,16 @@ class BackupScheduler:
         """Count unsent versions. One that was replaced, deleted or lost for good does not make the backup fail."""
         core = self.context.core
         for record in unsent:
-            exists = core.streams.is_reachable(record.digest) or core.backlog.may_return(record.digest)
+            needed = core.streams.whole(record) if is_index(record.name) else [record]
+            exists = needed is not None and all(map(self._may_be_fetched, needed))
             is_part = is_composite(record.name) and not is_index(record.name)  # its snapshot may be unfinished
             if exists and not is_part and core.ctx.current(record.name) == record:
                 outcome.failed.append(called(record.name))
         return len(unsent)
+
+    def _may_be_fetched(self, record: Record) -> bool:
+        core = self.context.core
+        return core.streams.is_reachable(record.digest) or core.backlog.may_return(record.digest)
 
     async def _copy_streams(self, copy: SshBackup, outcome: Outcome) -> int:
         """Back up and prune every stream, also the deleted ones. Return the failure count."""

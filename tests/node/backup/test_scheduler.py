@@ -64,3 +64,23 @@ def test_a_backup_without_the_snapshot_of_a_peer_fails(back_up, is_up):
         bench.connect("beta")
     assert bench.core.streams.is_reachable(records[0].digest) == is_up
     assert back_up(bench) == (FAILED, 1)
+
+
+@pytest.mark.parametrize("is_part_lost", [False, True])
+def test_a_bucket_backup_does_not_fail_for_a_snapshot_with_a_lost_part(monkeypatch, is_part_lost):
+    records = records_of(3, 2)
+    held = records[-1:] if is_part_lost else records
+    bench = Bench().has(member("beta"), *records)
+    bench.has(*(Holding("beta", store_of("beta"), each.digest, 1) for each in held)).boot().connect("beta")
+
+    async def pages():
+        yield records
+
+    uploads = Mock(pages=pages, files=0, size_bytes=0, trouble="")
+    uploads.streams.store_plain_file = AsyncMock(return_value="")
+    monkeypatch.setattr(scheduler, "Buckets", Mock())
+    monkeypatch.setattr(scheduler, "bring", AsyncMock(return_value=[Mock(record=each, url="") for each in records]))
+    outcome = Outcome()
+    _, left = asyncio.run(scheduler.BackupScheduler(Mock(core=bench.core))._copy_to_bucket(uploads, outcome))
+    assert left == len(records)
+    assert bool(outcome.failed) != is_part_lost
