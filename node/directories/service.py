@@ -201,6 +201,7 @@ class Directories:
             await self._conflicts.create(head)
         lineage = (LINEAGE, lineage_of(context.core.ctx.store))
         meta: Meta = (marks.DIRECTORY_MARK, ("private_to", ""), lineage, *new_index.meta, *request.meta)
+        meta += context.clock.snapshot_time_meta(found.mtime_ns, context.core.ctx.clock)
         needs = [part.digest for part in listing.index.parts.values()]
         index = await writer.commit(new_index.content, needs, meta)
         listing.changed = False
@@ -240,8 +241,7 @@ class Directories:
         totals = ((marks.BYTES, found.archive_size()), (marks.FILES, found.count), (MODIFIED, found.mtime_ns))
         umask = umask_meta_above(context.store.root, request.path, found.occupied())
         content = context.blobstore.accept_bytes(listing.index.encode(), MODE)
-        save_time = context.clock.snapshot_time_meta(found.mtime_ns)
-        return _NewIndex(content, (*totals, *umask, *save_time))
+        return _NewIndex(content, (*totals, *umask))
 
     async def _reusable_listing(self, session: _Session) -> Listing | None:
         """Return the listing of the writer's last snapshot, so that unchanged files need not be read or stored again.

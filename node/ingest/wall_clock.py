@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from protocol.clock import COUNTER_BITS
+from protocol.clock import HybridClock
 from protocol.composites import Meta
 from protocol.values import SAVED, SAVED_NS
 
@@ -30,13 +30,16 @@ class SteadyClock:
         steady_ns = saved_ns - self.step_ns()
         return ((SAVED_NS, steady_ns),) if abs(steady_ns - modified_ns) >= STEP_NS_MIN else ()
 
-    def snapshot_time_meta(self, modified_ns: int) -> Meta:
-        """Return a snapshot's save time after a clock step. It is a timestamp, because the core converts no index."""
+    def snapshot_time_meta(self, modified_ns: int, hybrid: HybridClock) -> Meta:
+        """Return a snapshot's save time after a clock step. It is a timestamp, because the core converts no index.
+
+        A step forward, such as a suspend, is not subtracted, because the files may be older than the step.
+        """
         step_ns = self.step_ns()
         if not step_ns:
             return ()
-        steady_ms = max(0, modified_ns - step_ns) // 1_000_000
-        return ((SAVED, min(steady_ms, self.now_ms()) << COUNTER_BITS),)
+        steady_ms = max(0, modified_ns - min(step_ns, 0)) // 1_000_000
+        return ((SAVED, hybrid.stamp_at(min(steady_ms, self.now_ms()))),)
 
 
 def _wall_offset_ns() -> int:
