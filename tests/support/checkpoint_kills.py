@@ -117,16 +117,22 @@ class KillRun:
             if done and not done % 100:
                 print(f"{done} of {kills} kills", flush=True)
             self._pause(self.random.random() * self.pause_seconds)
-            victim = self.random.choice(["trainer", *HOSTS])
-            if victim == "trainer":
-                self.trainer.kill()
-                self.trainer.join()
-                self.trainer = self._train()
-            else:
-                self.fleet.kill(victim)
-                self.fleet._launch(self.fleet.nodes[victim])
+            self._restart(self.random.choice(["trainer", *HOSTS]))
+        for letter, aim in AIMS.items():  # a short run may not hit each of them by chance
+            if not self.counts[aim]:
+                self.counts[aim] += bool(self.fleet.next_to_get(letter, 1, SETTLE_SECONDS))
+                self._restart(self.random.choice([*HOSTS]))
         self.trainer.kill()
         self.trainer.join()
+
+    def _restart(self, victim: str) -> None:
+        if victim == "trainer":
+            self.trainer.kill()
+            self.trainer.join()
+            self.trainer = self._train()
+        else:
+            self.fleet.kill(victim)
+            self.fleet._launch(self.fleet.nodes[victim])
 
     def _pause(self, seconds: float) -> None:
         letter, count = self.random.choice(list(AIMS)), self.random.randint(1, AIMED_CHUNKS_MAX)
