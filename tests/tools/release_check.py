@@ -23,7 +23,8 @@ STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 
 
 def all_steps(workers: int) -> list[Check]:
-    steps = [Check("seeds", ".venv/bin/python tests/tools/seeds.py")]
+    # The seeds use the idle time. Slowing the other steps would waste CPU, because their writers never pause.
+    steps = [Check("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py")]
     for name, table in tiers.RELEASE_STEPS.items():
         files = " ".join(f"tests/{file}" for file in table)
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
