@@ -9,6 +9,7 @@ from protocol.composites import Meta
 from protocol.values import SAVED, SAVED_NS
 
 STEP_NS_MIN = 1_000_000_000  # smaller differences are not worth a correction in each record
+STEPS_MAX = 256  # months of a laptop's suspends
 
 
 class SteadyClock:
@@ -16,30 +17,51 @@ class SteadyClock:
 
     def __init__(self) -> None:
         self._offset_ns = _wall_offset_ns()
+        self._compared_ns = self._now_ns()  # the last comparison with the wall clock
+        self._steps = [(0, 0)]  # the earliest file time after each step, and the sum of the steps; newest first
 
     def now_ms(self) -> int:
-        return (self._offset_ns + int(time.monotonic() * 1e9)) // 1_000_000
+        now_ns = self._now_ns()
+        if now_ns - self._compared_ns >= STEP_NS_MIN:
+            self._detect_step()
+        return now_ns // 1_000_000
 
     def step_ns(self) -> int:
         """Return how far the wall clock has been set forward since the start. It is negative after a step back."""
-        step_ns = _wall_offset_ns() - self._offset_ns
-        return step_ns if abs(step_ns) >= STEP_NS_MIN else 0
+        self._detect_step()
+        _, step_ns = self._steps[0]
+        return step_ns
 
     def save_time_meta(self, saved_ns: int, modified_ns: int) -> Meta:
         """Return a put's save time, corrected for clock steps, or nothing if it is within 1 s of the mtime."""
-        steady_ns = saved_ns - self.step_ns()
+        steady_ns = self._steady_ns(saved_ns)
         return ((SAVED_NS, steady_ns),) if abs(steady_ns - modified_ns) >= STEP_NS_MIN else ()
 
     def snapshot_time_meta(self, modified_ns: int, hybrid: HybridClock) -> Meta:
-        """Return a snapshot's save time after a clock step. It is a timestamp, because the core converts no index.
-
-        A step forward, such as a suspend, is not subtracted, because the files may be older than the step.
-        """
-        step_ns = self.step_ns()
-        if not step_ns:
+        """Return a snapshot's save time after a clock step. It is a timestamp, because the core converts no index."""
+        steady_ns = self._steady_ns(modified_ns)
+        if steady_ns == modified_ns:
             return ()
-        steady_ms = max(0, modified_ns - min(step_ns, 0)) // 1_000_000
-        return ((SAVED, hybrid.stamp_at(min(steady_ms, self.now_ms()))),)
+        return ((SAVED, hybrid.stamp_at(min(steady_ns // 1_000_000, self.now_ms()))),)
+
+    def _now_ns(self) -> int:
+        return self._offset_ns + int(time.monotonic() * 1e9)
+
+    def _steady_ns(self, file_ns: int) -> int:
+        """Subtract the steps that preceded a file's time. A later step, such as a suspend, has not affected it."""
+        self._detect_step()
+        for since_ns, step_ns in self._steps:
+            if file_ns >= since_ns:
+                return file_ns - step_ns
+        return file_ns
+
+    def _detect_step(self) -> None:
+        step_ns = _wall_offset_ns() - self._offset_ns
+        _, known_ns = self._steps[0]
+        if abs(step_ns - known_ns) >= STEP_NS_MIN:
+            since_ns = self._compared_ns + step_ns - STEP_NS_MIN  # a file system may round times down
+            self._steps = [(since_ns, step_ns), *self._steps[: STEPS_MAX - 1]]
+        self._compared_ns = self._now_ns()
 
 
 def _wall_offset_ns() -> int:

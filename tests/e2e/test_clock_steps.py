@@ -69,9 +69,10 @@ def test_the_last_save_is_the_newest(fleet: LocalFleet, site: Path, tmp_path: Pa
         assert fleet.ask("a", "latest", glob=f"checkpoint/run{step_seconds}/*")["name"] == f"checkpoint/{name}"
 
 
-def test_a_snapshot_keeps_its_save_time_from_before_a_suspend(fleet: LocalFleet, site: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("form", ["archive", "snapshot", "share"])
+def test_a_save_keeps_its_time_from_before_a_suspend(fleet: LocalFleet, site: Path, tmp_path: Path, form: str) -> None:
     step_clock(site, 0)
-    save(fleet, tmp_path / "b", "suspended/b", "archive", 0)
+    save(fleet, tmp_path / "b", f"{form}/b", "archive", 0)
     step_clock(site, 3600)  # the monotonic clock stops during a suspend
-    save(fleet, tmp_path / "a", "suspended/a", "snapshot", 0)
-    assert fleet.ask("a", "latest", glob="checkpoint/suspended/*")["name"] == "checkpoint/suspended/a"
+    save(fleet, tmp_path / "a", f"{form}/a", form, 0)
+    assert fleet.ask("a", "latest", glob=f"checkpoint/{form}/*")["name"] == f"checkpoint/{form}/a"
