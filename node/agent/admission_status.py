@@ -22,10 +22,11 @@ def rejection_reason(context: AgentContext) -> str:
     elif now > facts.not_after:
         why = f"the certificate of {context.node} has expired"
     elif refusing:
-        why = (
-            f"{', '.join(refusing)} closed the connection, probably rejecting the certificate: {context.node} was "
-            "revoked, or was offline while the cluster's CA was rotated"
-        )
+        closed = f"{', '.join(refusing)} closed the connection, probably rejecting the certificate"
+        cause = f"{context.node} was revoked, or was offline while the cluster's CA was rotated"
+        recreated = "If the cluster was recreated, stop the run and use a new line from `spore invite --guest`"
+        is_guest = context.core.ctx.scope is not None
+        why = f"{closed}. {recreated}. Otherwise {cause}" if is_guest else f"{closed}: {cause}"
     else:
         return ""
     join = f"`spore join TOKEN {context.directory} --anew`"

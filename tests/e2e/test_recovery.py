@@ -136,6 +136,7 @@ def test_each_kind_of_data_returns_from_a_plain_copy_of_one_root(disk, tmp_path)
     assert games_in(tmp_path / DATABASE) == GAMES
     rows = {row["name"]: (row["state"], row["durable_step"]) for row in answer("runs", "--store", disk.root)}
     assert (rows["run7"][1], rows["sharded"], rows["notes"]) == (200, ("finished", 100), ("watched", None))
+    assert " -  finished" in spore("runs", "--store", disk.root).stdout  # the copies are unknown, not 0
     assert len(answer("runs", "run7", "--store", disk.root)["attempts"]) == 3
     snapshots = answer("restore", "run7", "--list", "--store", disk.root)
     assert [(row["step"], row["hold"]) for row in snapshots if row["hold"]] == [(100, "paper")]

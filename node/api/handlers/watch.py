@@ -138,8 +138,10 @@ class WatchHandler:
     async def snapshots(self, name: str) -> list[SnapshotRow]:
         """List the snapshots of a watched directory, the current one first, each with the reason that it is kept."""
         if not snapshots_of(self.agent.core.streams, name):
-            message = f"there is no snapshot of {short_name(name)}; `spore watch` lists the watched directories"
-            raise ApiError(message, code=Code.NOT_FOUND)
+            advice = "`spore watch` lists the watched directories"
+            if not {*"*?["}.isdisjoint(name):
+                advice = "a pattern needs --follow, as in `spore restore PATTERN PATH --follow`"
+            raise ApiError(f"there is no snapshot of {short_name(name)}; {advice}", code=Code.NOT_FOUND)
         watch = self.agent.watches.active.get(short_name(name))
         return await self._rows.snapshots(name, watch.registration.keep_last if watch else 0)
 

@@ -70,10 +70,19 @@ def invite(
     if not as_json and (message := limit_there(directory, node, rate)):
         print(message, file=sys.stderr)
     if not (bundles or as_json):
+        if facts["ephemeral"]:
+            _print_run_command(variables)
         print(
             f"for a line that also installs spore, first run `{BUILD} x86_64{dir_option(directory)}`", file=sys.stderr
         )
     _warn_of_other_versions(bundles)
+
+
+def _print_run_command(variables: dict[str, str]) -> None:
+    """Say how to join and train with one command. The token is left out, because scripts often log stderr."""
+    settings = "".join(f" {name}={value}" for name, value in variables.items())
+    run = f"env SPORE_TOKEN=spore1-…{settings} spore run --name NAME --dir DIR -- COMMAND"
+    print(f"to join and train with one command, use this token in `{run}`", file=sys.stderr)
 
 
 def _print_advice(bundles: list["Bundle"], uses: int, ttl_seconds: float) -> None:

@@ -42,6 +42,8 @@ def runs(name: str | None, to: str | None, stores: tuple[Path, ...], directory: 
         print_json(rows[0]) if as_json else _print_run(rows[0])
     elif as_json:
         print_json_rows(rows)
+    elif stores:  # a disk does not record the copies on other nodes
+        _print_runs([row | {"copies": "-"} for row in rows])
     else:
         _print_runs(rows)
 
