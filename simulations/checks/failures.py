@@ -15,7 +15,8 @@ class Failure(Enum):
     UNCLASSIFIED = "unclassified"  # the consequence is unknown, as with an exception or a broken internal invariant
     WASTE = "waste"  # needless offers, traffic, delay or history
     NOISE = "noisy alert"  # false, repeated or late
+    NO_EFFECT = "no effect"  # a broken internal invariant, in a case on which no code depends
 
     @property
     def blocks(self) -> bool:
-        return self not in (Failure.WASTE, Failure.NOISE)
+        return self not in (Failure.WASTE, Failure.NOISE, Failure.NO_EFFECT)

@@ -17,10 +17,12 @@ from protocol.gossip.members import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
 from protocol.streams.lease_record import LEASES
+from protocol.streams.trash import deleted_stream
 from protocol.swim import dissemination, state
 from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
-from protocol.values import Batch, NodeId, Record
+from protocol.values import Batch, NodeId, Record, RecordKey
+from simulations.checks.failures import Failure
 from simulations.engine.fingerprints import Fingerprints
 from simulations.engine.manifest import CELLS, SharedSketch
 from simulations.fakes.environment import Environment
@@ -160,11 +162,18 @@ class Inspection:
             self._stamped(node, record.hlc, record.key)
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
-        """Check that a node uses each timestamp for only one row key."""
+        """Check that a node uses each timestamp for only one row key.
+
+        A member undoes a guest's forbidden deletion at the guest's timestamp plus one, so that later deletions still
+        win. The member may have used that timestamp, but it is only compared with those of the same name.
+        """
         if (node, stamp, row) in self._former_rows:
             return  # a peer has sent the row back
-        if self._stamped_rows.setdefault(node, {}).setdefault(stamp, row) != row:
-            self._violation(f"{node} used its stamp {stamp} for two different rows")
+        first = self._stamped_rows.setdefault(node, {}).setdefault(stamp, row)
+        if first != row:
+            has_deletion = any(isinstance(key, RecordKey) and deleted_stream(key.name) for key in (first, row))
+            failure = Failure.NO_EFFECT if has_deletion else Failure.UNCLASSIFIED
+            self.env.oracle.violation(f"{node} used its stamp {stamp} for two different rows", failure)
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
         """A node may request only rows that it lacks and that exist. Anything else is a sketch decoding error."""

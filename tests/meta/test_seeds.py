@@ -16,9 +16,9 @@ def test_the_seeds_of_a_version_are_its_own_and_cover_every_scenario(version):
 
 
 @pytest.mark.parametrize("failure", Failure)
-def test_every_class_is_printed_and_only_waste_and_noise_pass(failure, capsys):
+def test_every_class_is_printed_and_only_the_harmless_ones_pass(failure, capsys):
     code = seeds.print_results([(0, {}), (1, {"waste": "a needless offer", failure.value: "the reason"})])
-    assert code == (failure.name not in ("WASTE", "NOISE"))
+    assert code == (failure.name not in ("WASTE", "NOISE", "NO_EFFECT"))
     output = capsys.readouterr().out
     assert "spore simulate safety --seed 1\n       the reason" in output
     assert f"({failure.value}): safety 1\n" in output

@@ -64,14 +64,17 @@ def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> Non
     assert found(world) == ["node-00 has an incarnation of node-01 that node-01 never announced"]
 
 
-def test_a_reused_stamp_is_reported(world: World) -> None:
+@pytest.mark.parametrize(("name", "blocks"), [("npz/a", True), (f"spore/deleted/watch/run/{'0' * 16}", False)])
+def test_a_reused_stamp_is_reported(world: World, name: str, blocks: bool) -> None:
+    record = replace(RECORD, name=name)
     holding = Holding("node-00", b"s" * 16, b"d" * 32, STAMP)
     world.nodes["node-00"].core.ctx.clock.restate(STAMP)
-    world.inspection.committed("node-00", Batch(Rows((RECORD,))))
-    world.inspection.committed("node-01", Batch(Rows((RECORD,), (holding,))))
+    world.inspection.committed("node-00", Batch(Rows((record,))))
+    world.inspection.committed("node-01", Batch(Rows((record,), (holding,))))
     assert found(world) == []
     world.inspection.committed("node-00", Batch(Rows(holdings=(holding,))))
     assert found(world) == [f"node-00 used its stamp {STAMP} for two different rows"]
+    assert [failure.blocks for failure in world.oracle.failures] == [blocks]
 
 
 def test_a_request_for_a_row_that_is_not_missing_is_reported(world: World) -> None:
