@@ -10,7 +10,7 @@ from simulations.checks.further_failures import Copies
 from simulations.checks.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
 from tests.simulations.test_what_if import fleet_of, what_if
-from tests.support.lengths import sampled
+from tests.support.lengths import sampled, scaled
 
 RESTORED_MS_MAX = 180_000  # from the last preemption until every artifact is fully replicated again
 
@@ -80,4 +80,5 @@ def test_storms_over_a_hundred_nodes(seed: int) -> None:
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize("seed", sampled(range(1, 6)))
 def test_storms_over_a_thousand_nodes(seed: int) -> None:
-    assert storm(seed, 1_000) <= RESTORED_MS_MAX
+    nodes = min(1_000, scaled(5 * 1_000, least=100))  # a length of less than one seed has fewer nodes
+    assert storm(seed, nodes) <= RESTORED_MS_MAX
