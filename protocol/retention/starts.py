@@ -65,7 +65,7 @@ def _ranked(starts: Sequence[Start]) -> list[Start]:
 def _before_crashes(starts: Sequence[Start]) -> Start:
     """Return the end of the attempt that outlasts all later ones by the greatest factor, or else the newest start."""
     found = starts[0]
-    greatest: float = CRASH_RATIO
+    greatest = float(CRASH_RATIO)
     later_saves = 1
     for later, start in pairwise(starts):
         later_saves = max(later_saves, _saves(later))
