@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import FOREIGN, LocalFleet
+from node.reader.catalog import CATALOG
 from tests.blackbox import trainer
 from tests.blackbox.attempts import Attempt
 from tests.blackbox.oracle import KEEP
@@ -43,7 +44,7 @@ class Use:
     stored_bytes: int
     snapshot_rows: int  # in the manifest
     other_rows: int
-    metadata_bytes: int  # the manifest and its log
+    metadata_bytes: int  # the manifest, its log and the root's catalog
     saves: int
 
 
@@ -64,7 +65,7 @@ def use_of(fleet: LocalFleet) -> Use:
         with closing(sqlite3.connect(f"file:{node.folder}/manifest.db?mode=ro", uri=True)) as manifest:
             rows, snapshot_rows = manifest.execute(ROWS_QUERY).fetchone()
         saves = {(row["line"], row["save"]) for row in fleet.ask(name, "snapshots", name=RUN) if row["checkpoint"]}
-        stored = bytes_below(node.root)
+        stored = bytes_below(node.root) - bytes_below(node.root / CATALOG)
         metadata = bytes_below(node.folder) - stored - node.log.stat().st_size
         figures.append((stored, snapshot_rows, rows - snapshot_rows, metadata, len(saves)))
     return Use(*map(max, zip(*figures, strict=True)))
@@ -120,7 +121,8 @@ def end(fleet: LocalFleet, writer: str, attempt: Attempt, ending: str) -> None:
 def train(folder: Path, stages: int, attempts_per_stage: int, saves: int) -> list[Use]:
     """Return the use after each stage, and check that the best step is still listed."""
     uses = []
-    with running(HOSTS, settle_seconds=0, snapshot_seconds_min=0) as fleet:
+    # The trash would keep all these small saves. tests/storage/test_retired_snapshots.py checks its own bound.
+    with running(HOSTS, settle_seconds=0, snapshot_seconds_min=0, trash_percent=0) as fleet:
         made = attempts(fleet, folder, saves)
         for stage in range(1, stages + 1):
             best = max(next(made) for _ in range(attempts_per_stage))
