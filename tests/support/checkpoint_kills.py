@@ -173,7 +173,7 @@ class KillRun:
             if not called.startswith("checkpoint-"):
                 yield f"{name} was replicated as a single file instead of with its checkpoint"
                 continue
-            if called in there:
+            if called in there or self._was_given_up(name):
                 continue
             done = self.fleet.spore("b", "get", name, "-o", str(copy), check=False)
             if done.returncode or not is_whole(copy, called):
@@ -181,6 +181,11 @@ class KillRun:
         last = max((self.fleet.nodes["a"].root / FOLDER).glob(f"checkpoint-*/{LAST}"), key=_step, default=None)
         if last is not None and is_whole(last.parent) and f"{NAMES}/{last.parent.name}" not in listed:
             yield f"{last.parent.name} is complete but was not ingested"
+
+    def _was_given_up(self, name: str) -> bool:
+        """The trainer deletes two large saves at once. An agent keeps only one for its upload, and logs the other."""
+        is_large = int(name.rpartition("-")[2]) % ROUND in (1, 2)
+        return is_large and f"save_given_up: gave up {name} " in self.fleet.nodes["a"].log.read_text()
 
 
 def _step(path: Path) -> int:
