@@ -34,6 +34,7 @@ COMPLAINT = re.compile(
 NO_UNIT = re.compile(
     r"^warning +agent +the agent does not start after a reboot$|(?<=0 problems), 1 warning$", re.MULTILINE
 )
+INSTALL_LINE = re.compile(r"^env SPORE_TOKEN=.*", re.MULTILINE)  # a script, which contains its own error messages
 
 
 def until(condition: Callable[[], object], what: str) -> None:
@@ -54,7 +55,8 @@ class Command:
     def finish(self, exit_code: int = 0) -> str:
         """Wait for the command, and return its output. A command that succeeds must not complain."""
         assert self.process.wait(GENEROUS_SECONDS) == exit_code, self.output()
-        assert exit_code or not COMPLAINT.search(NO_UNIT.sub("", self.output())), self.output()
+        messages = INSTALL_LINE.sub("", NO_UNIT.sub("", self.output()))
+        assert exit_code or not COMPLAINT.search(messages), self.output()
         return self.output()
 
 
