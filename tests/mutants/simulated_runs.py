@@ -15,7 +15,7 @@ SIMULATED_RUN_MUTANTS: tuple[Mutant, ...] = (
         "protocol/streams/holding.py",
         "until_ms=since_ms + PROTECTED_MS",
         "until_ms=since_ms + 3_600_000",
-        _SEEDS,
+        "-x tests/protocol/core/test_history.py",  # none of the first seeds needs a longer protection
     ),
     Mutant(
         CORRUPTING,
