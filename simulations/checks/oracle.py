@@ -581,7 +581,10 @@ class Oracle(retention.History):
                 continue
             if self.disks[node].catalog.record(record.key) is None:
                 continue  # it was put again elsewhere, which this node does not know yet
-            own = self.stores[record.origin].store
+            # The first release drops its spooled file of a repeated put. The earlier writer is a remote holder then.
+            newest = self.newest_with(Promise(record))
+            is_own_put = node in self.old_nodes and newest.origin == node and not has_asked
+            own = self.stores[node if is_own_put else record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
             unnoticed = self.unnoticed_losses(node, digest)
             if len({*left, *unnoticed}) < retention.copies_kept(self, record):

@@ -169,6 +169,11 @@ def test_the_released_agent_ingests_an_unknown_file_before_replacing_it() -> Non
     assert store.files["models/a"].digest == b"u" * 32
 
 
+def test_the_first_writer_counts_as_a_holder_when_a_released_node_puts_the_same_content() -> None:
+    report = run("half-upgraded", seed=586739710743)
+    assert (report.violations, report.lost) == ((), 0)
+
+
 # --- without git history ---
 
 
