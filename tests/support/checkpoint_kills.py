@@ -120,8 +120,9 @@ class KillRun:
             self._restart(self.random.choice(["trainer", *HOSTS]))
         for letter, aim in AIMS.items():  # a short run may not hit each of them by chance
             if not self.counts[aim]:
-                self.counts[aim] += bool(self.fleet.next_to_get(letter, 1, SETTLE_SECONDS))
-                self._restart(self.random.choice([*HOSTS]))
+                receiver = self.fleet.next_to_get(letter, 1, SETTLE_SECONDS)
+                self.counts[aim] += bool(receiver)
+                self._restart(receiver or "a")
         self.trainer.kill()
         self.trainer.join()
 
@@ -173,9 +174,11 @@ class KillRun:
             if not called.startswith("checkpoint-"):
                 yield f"{name} was replicated as a single file instead of with its checkpoint"
                 continue
-            if called in there or self._was_given_up(name):
+            if called in there:
                 continue
             done = self.fleet.spore("b", "get", name, "-o", str(copy), check=False)
+            if done.returncode and self._was_given_up(name):
+                continue
             if done.returncode or not is_whole(copy, called):
                 yield f"{name} is lost: {done.stderr.strip() or sorted(read_folder(copy))}"
         last = max((self.fleet.nodes["a"].root / FOLDER).glob(f"checkpoint-*/{LAST}"), key=_step, default=None)
@@ -184,8 +187,10 @@ class KillRun:
 
     def _was_given_up(self, name: str) -> bool:
         """The trainer deletes two large saves at once. An agent keeps only one for its upload, and logs the other."""
-        is_large = int(name.rpartition("-")[2]) % ROUND in (1, 2)
-        return is_large and f"save_given_up: gave up {name} " in self.fleet.nodes["a"].log.read_text()
+        first_step = int(name.rpartition("-")[2]) // ROUND * ROUND + 1
+        pair = [f"{NAMES}/checkpoint-{step}" for step in (first_step, first_step + 1)]
+        log = self.fleet.nodes["a"].log.read_text()
+        return [each for each in pair if f"save_given_up: gave up {each} " in log] == [name]
 
 
 def _step(path: Path) -> int:
