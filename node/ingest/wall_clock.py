@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
 
 from protocol.clock import HybridClock
 from protocol.composites import Meta
@@ -12,13 +13,20 @@ STEP_NS_MIN = 1_000_000_000  # smaller differences are not worth a correction in
 STEPS_MAX = 256  # months of a laptop's suspends
 
 
+@dataclass(frozen=True, slots=True)
+class _Step:
+    since_ns: int  # the earliest file time after it
+    total_ns: int  # with all earlier steps
+    detected_ns: int  # on the steady clock
+
+
 class SteadyClock:
     """An agent has one, so that the save times of its archives, snapshots and shares are comparable."""
 
     def __init__(self) -> None:
         self._offset_ns = _wall_offset_ns()
         self._compared_ns = self._now_ns()  # the last comparison with the wall clock
-        self._steps = [(0, 0)]  # the earliest file time after each step, and the sum of the steps; newest first
+        self._steps = [_Step(0, 0, self._compared_ns)]  # newest first
 
     def now_ms(self) -> int:
         now_ns = self._now_ns()
@@ -29,8 +37,7 @@ class SteadyClock:
     def step_ns(self) -> int:
         """Return how far the wall clock has been set forward since the start. It is negative after a step back."""
         self._detect_step()
-        _, step_ns = self._steps[0]
-        return step_ns
+        return self._steps[0].total_ns
 
     def save_time_meta(self, saved_ns: int, modified_ns: int) -> Meta:
         """Return a put's save time, corrected for clock steps, or nothing if it is within 1 s of the mtime."""
@@ -50,17 +57,18 @@ class SteadyClock:
     def _steady_ns(self, file_ns: int) -> int:
         """Subtract the steps that preceded a file's time. A later step, such as a suspend, has not affected it."""
         self._detect_step()
-        for since_ns, step_ns in self._steps:
-            if file_ns >= since_ns:
-                return file_ns - step_ns
+        limits_ns: list[int] = []  # a file server may have used the times that a step skipped
+        for step in self._steps:
+            if file_ns >= step.since_ns:
+                return min([file_ns - step.total_ns, *limits_ns])
+            limits_ns.append(step.detected_ns)
         return file_ns
 
     def _detect_step(self) -> None:
         step_ns = _wall_offset_ns() - self._offset_ns
-        _, known_ns = self._steps[0]
-        if abs(step_ns - known_ns) >= STEP_NS_MIN:
+        if abs(step_ns - self._steps[0].total_ns) >= STEP_NS_MIN:
             since_ns = self._compared_ns + step_ns - STEP_NS_MIN  # a file system may round times down
-            self._steps = [(since_ns, step_ns), *self._steps[: STEPS_MAX - 1]]
+            self._steps = [_Step(since_ns, step_ns, self._now_ns()), *self._steps[: STEPS_MAX - 1]]
         self._compared_ns = self._now_ns()
 
 

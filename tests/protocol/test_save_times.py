@@ -125,6 +125,17 @@ def test_results_added_to_a_directory_do_not_change_its_save_time(tmp_path: Path
     assert save_time_ns(read_tree(folder)) == seconds * 10**9
 
 
+def test_a_file_time_that_a_step_skipped_stays_before_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file server had the right time before this host's clock was corrected."""
+    now_ns, hour_ns = time.time_ns(), 3_600 * 10**9
+    clock = wall_clock.SteadyClock()
+    real = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real() + 3 * hour_ns)
+    ((_, older_ns),) = clock.save_time_meta(now_ns + 2 * hour_ns, 0)
+    ((_, newer_ns),) = clock.save_time_meta(now_ns + 4 * hour_ns, 0)
+    assert older_ns < newer_ns
+
+
 def test_file_times_are_corrected_for_a_step_of_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     now_ns, hour_ns = time.time_ns(), 3_600 * 10**9
     clock = wall_clock.SteadyClock()
