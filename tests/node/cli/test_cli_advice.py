@@ -37,7 +37,7 @@ def test_only_a_pattern_without_snapshots_is_referred_to_follow(name, advice):
 
 
 @pytest.mark.parametrize("is_guest", [True, False])
-def test_a_rejected_guest_is_told_what_to_do_if_the_cluster_was_recreated(is_guest):
+def test_a_rejected_guest_prints_advice_for_a_recreated_cluster(is_guest):
     context = MagicMock(node="gpu", directory="/var/lib/spore", revocations={})
     context.contexts.identity.facts = SimpleNamespace(joined_at=1, not_after=math.inf)
     context.core.members.twin = None
