@@ -18,6 +18,7 @@ class _Step:
     since_ns: int  # the earliest file time after it
     total_ns: int  # with all earlier steps
     detected_ns: int  # on the steady clock
+    until_ns: int = 0  # the latest file time before it; a step back repeats the times from `since_ns` up to this one
 
 
 class SteadyClock:
@@ -60,6 +61,8 @@ class SteadyClock:
         limits_ns: list[int] = []  # a file server may have used the times that a step skipped
         for step in self._steps:
             if file_ns >= step.since_ns:
+                if file_ns <= step.until_ns:  # it may be from before the step, and must not outrank coming saves
+                    limits_ns.append(self._compared_ns)
                 return min([file_ns - step.total_ns, *limits_ns])
             limits_ns.append(step.detected_ns)
         return file_ns
@@ -68,7 +71,9 @@ class SteadyClock:
         step_ns = _wall_offset_ns() - self._offset_ns
         if abs(step_ns - self._steps[0].total_ns) >= STEP_NS_MIN:
             since_ns = self._compared_ns + step_ns - STEP_NS_MIN  # a file system may round times down
-            self._steps = [_Step(since_ns, step_ns, self._now_ns()), *self._steps[: STEPS_MAX - 1]]
+            now_ns = self._now_ns()
+            until_ns = now_ns + self._steps[0].total_ns
+            self._steps = [_Step(since_ns, step_ns, now_ns, until_ns), *self._steps[: STEPS_MAX - 1]]
         self._compared_ns = self._now_ns()
 
 

@@ -136,6 +136,17 @@ def test_a_file_time_that_a_step_skipped_stays_before_later_ones(monkeypatch: py
     assert older_ns < newer_ns
 
 
+def test_a_file_from_before_a_step_back_stays_before_later_saves(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = wall_clock.SteadyClock()
+    real = time.time_ns
+    written_ns = real()
+    monkeypatch.setattr(time, "time_ns", lambda: real() - 120 * 10**9)
+    ((_, older_ns),) = clock.save_time_meta(written_ns, 0)
+    time.sleep(0.01)
+    ((_, newer_ns),) = clock.save_time_meta(time.time_ns(), 0)
+    assert older_ns < newer_ns
+
+
 def test_file_times_are_corrected_for_a_step_of_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     now_ns, hour_ns = time.time_ns(), 3_600 * 10**9
     clock = wall_clock.SteadyClock()
