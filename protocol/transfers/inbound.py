@@ -280,7 +280,10 @@ class Inbound:
         """Fetch an artifact into staging for `spore get`, without becoming a holder."""
         sources = holders(self.ctx, self.members, record.digest)
         if not sources:
-            why = Reason(Code.HOLDERS_DOWN, f"no reachable node holds {record.name}; try again when one is back")
+            advice = "try again when one is back"
+            if record.origin in (self.ctx.node, *self.members.alive) and not self.ctx.catalog.holdings(record.digest):
+                advice = f"no node reports a copy: if that lasts, look for the cause in the log of {record.origin}"
+            why = Reason(Code.HOLDERS_DOWN, f"no reachable node holds {record.name}; {advice}")
             self.ctx.emit(Answer(request, why, record))
             return
         dialable = any(self.members.peers[node].address for node in sources)

@@ -309,7 +309,17 @@ def test_a_get_fails_if_no_node_has_the_artifact() -> None:
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.has(made, holding("zeta", 5))
     (answer,) = only(alpha.handle(e.Want(3, made)), f.Answer)
-    assert "no reachable node holds" in answer.error
+    assert answer.error == f"no reachable node holds {NAME}; try again when one is back"
+
+
+@pytest.mark.parametrize(
+    ("origin", "advice"), [("alpha", "the log of alpha"), ("beta", "the log of beta"), ("zeta", "when one is back")]
+)
+def test_a_get_without_any_copy_advises_waiting_only_if_the_origin_is_down(origin: str, advice: str) -> None:
+    alpha, made = ready("beta"), record(NAME, 5, origin)
+    alpha.has(made, holding(origin, 5, present=False))
+    (answer,) = only(alpha.handle(e.Want(3, made)), f.Answer)
+    assert answer.error.endswith(advice)
 
 
 @pytest.mark.parametrize("refused", ["no room for it", ""])
