@@ -207,14 +207,17 @@ class BackupScheduler:
             copier = StreamCopier(self.context, stream, target, asyncio.to_thread)
             try:
                 await copier.survey()
-                uploaded, pruned = await copier.upload(), await copier.prune()
+                uploaded = await copier.upload()
+                pruned = await copier.prune()
+                is_finished = uploaded and pruned
                 has_failed = copier.has_skipped_snapshot()
-                left += has_failed or not (uploaded and pruned)
             except BucketError:  # another node deleted parts meanwhile
+                is_finished = False
                 has_failed = True
-                left += 1
             if has_failed:
                 outcome.failed.append(stream)
+            if has_failed or not is_finished:
+                left += 1
             outcome.files, outcome.size_bytes = outcome.files + copier.files, outcome.size_bytes + copier.size_bytes
         return left
 
