@@ -514,7 +514,7 @@ class Oracle(retention.History):
             if last and not any(place.digest in other.by_user for other in self.unnoticed_losses(node, place.digest)):
                 self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})", Failure.LOSS)
             elif not here and not self._was_spare(node, place):
-                self._check_eviction(node, store, place.digest)
+                self._check_eviction(node, store, place)
 
     def _is_given_up(self, node: NodeId, place: Place) -> bool:
         """Whether this is a node's own file of a save that was never replicated, and its trainer needs the space."""
@@ -573,8 +573,9 @@ class Oracle(retention.History):
     def deleted(self, version: Record, known: Iterable[Record]) -> bool:
         return retention.deleted(self, version, known)
 
-    def _check_eviction(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
+    def _check_eviction(self, node: NodeId, store: StoreDisk, place: Place) -> None:
         """A replica may be evicted only if enough other disks have one, or had one when the node asked them."""
+        digest = place.digest
         for record in self.required(digest):
             has_asked = (node, digest) in self._confirm_ms
             if record.origin == node and ROTATED_MARK not in record.meta and not has_asked:
@@ -583,7 +584,7 @@ class Oracle(retention.History):
                 continue  # it was put again elsewhere, which this node does not know yet
             # The first release drops its spooled file of a repeated put. The earlier writer is a remote holder then.
             newest = self.newest_with(Promise(record))
-            is_own_put = node in self.old_nodes and newest.origin == node and not has_asked
+            is_own_put = node in self.old_nodes and newest.origin == node and place.private and not has_asked
             own = self.stores[node if is_own_put else record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
             unnoticed = self.unnoticed_losses(node, digest)

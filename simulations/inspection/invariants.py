@@ -17,7 +17,7 @@ from protocol.gossip.members import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
 from protocol.streams.lease_record import LEASES
-from protocol.streams.trash import deleted_stream
+from protocol.streams.trash import Deletion, deleted_stream
 from protocol.swim import dissemination, state
 from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
@@ -64,6 +64,7 @@ class Inspection:
         self._highest: dict[NodeId, int] = {}  # each node's highest incarnation, also before a restore or replacement
         self._latest: dict[NodeId, tuple[int, int]] = {}  # per node: its run, and the highest that its disk has known
         self._stamped_rows: dict[NodeId, dict[int, object]] = {}  # the row key for each stamp
+        self._undone_deletions: set[RecordKey] = set()
         self._former_rows: set[tuple[NodeId, int, object]] = set()  # from before a restore or a replacement
         self._prints: dict[int, None] = {}  # the fingerprints of all rows that ever existed
         self.differences = 0  # the number of requested fingerprints that were checked
@@ -158,6 +159,9 @@ class Inspection:
 
         The timestamp of a lease is its term, and that of a hold may be chosen to outrank a guest's record.
         """
+        deletion = Deletion.of(record) if deleted_stream(record.name) else None
+        if deletion is not None and deletion.undone:
+            self._undone_deletions.add(record.key)
         if record.hlc <= self.nodes[node].core.ctx.clock.last and not record.name.startswith((LEASES, HELD)):
             self._stamped(node, record.hlc, record.key)
 
@@ -171,8 +175,8 @@ class Inspection:
             return  # a peer has sent the row back
         first = self._stamped_rows.setdefault(node, {}).setdefault(stamp, row)
         if first != row:
-            has_deletion = any(isinstance(key, RecordKey) and deleted_stream(key.name) for key in (first, row))
-            failure = Failure.NO_EFFECT if has_deletion else Failure.UNCLASSIFIED
+            has_undone = first in self._undone_deletions or row in self._undone_deletions
+            failure = Failure.NO_EFFECT if has_undone else Failure.UNCLASSIFIED
             self.env.oracle.violation(f"{node} used its stamp {stamp} for two different rows", failure)
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from protocol.messages import Lacking
+from protocol.streams.trash import Deletion, line_deletion_name
 from protocol.swim.claims import Claim, Standing
 from protocol.transfers.inbound import INCOMING_MAX
 from protocol.values import Batch, Holding, Record, Rows
@@ -21,6 +22,7 @@ from simulations.world import World
 
 STAMP = 1_770_000_000_000 << 16  # later than anything in the run
 RECORD = Record("npz/a", STAMP, "node-00", b"d" * 32, b"b" * 32, 5)
+DELETION = line_deletion_name("watch/run", "line")
 
 
 @pytest.fixture
@@ -64,9 +66,9 @@ def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> Non
     assert found(world) == ["node-00 has an incarnation of node-01 that node-01 never announced"]
 
 
-@pytest.mark.parametrize(("name", "blocks"), [("npz/a", True), (f"spore/deleted/watch/run/{'0' * 16}", False)])
-def test_a_reused_stamp_is_reported(world: World, name: str, blocks: bool) -> None:
-    record = replace(RECORD, name=name)
+@pytest.mark.parametrize(("name", "undone", "blocks"), [("npz/a", 1, True), (DELETION, 0, True), (DELETION, 1, False)])
+def test_a_reused_stamp_is_reported(world: World, name: str, undone: int, blocks: bool) -> None:
+    record = replace(RECORD, name=name, meta=Deletion(undone=undone).meta())
     holding = Holding("node-00", b"s" * 16, b"d" * 32, STAMP)
     world.nodes["node-00"].core.ctx.clock.restate(STAMP)
     world.inspection.committed("node-00", Batch(Rows((record,))))
