@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from node.agent import procedures
 from node.agent.absent_content import AbsentContent
 from node.agent.database_lags import DatabaseLags
 from node.alerts.delivery import deliver
@@ -17,6 +16,7 @@ from node.alerts.settings import AlertSettingsError, Settings, load_settings
 from node.ipc.errors import ApiError
 from node.pki.certificates import describe_ca
 from node.pki.rotation import known_authorities, renewed_name
+from node.runtime import procedures
 from node.runtime.polling import next_poll
 from protocol.alerts import cluster
 from protocol.alerts.monitor import Inputs, Monitor

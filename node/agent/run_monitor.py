@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from node.agent import procedures
 from node.agent.run_alerts import alerts_about
 from node.agent.run_index import RunIndex
 from node.ipc.errors import ApiError
+from node.runtime import procedures
 from node.runtime.polling import next_poll
 from protocol.composites import is_index
 from protocol.errors import Code, Reason

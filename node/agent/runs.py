@@ -16,9 +16,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from node.agent import procedures
 from node.ipc.errors import ApiError
 from node.ipc.runs import INTERRUPTED, RUNNING, SEAT
+from node.runtime import procedures
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.leases import tenure

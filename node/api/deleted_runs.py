@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from node.agent import procedures
 from node.agent.trash import selects
 from node.api import responses as r
 from node.api.snapshots import described
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.runtime import procedures
 from node.streams.writer import StreamError, ask_all
 from protocol.leases.tenure import spread
 from protocol.names import name_apart

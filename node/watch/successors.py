@@ -10,12 +10,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.ipc.errors import ApiError
+from node.runtime import procedures
 from node.runtime.context import AgentContext
 from node.runtime.polling import next_poll
 from node.watch import leftovers
 from node.watch.deletions import is_deleted
 from node.watch.registry import Registration
 from protocol.effects import Report
+from protocol.leases.procedures import catch_up
 from protocol.streams import order
 from protocol.streams.summary import Summary, stream_of
 from storage.errors import StoreError
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from node.watch.watch import Watch
 
 CHECK_SECONDS = 1.0
+CATCH_UP_MS = 5_000  # short, because the directory gets no snapshot meanwhile
 STEM_CHARACTERS_MAX = 40  # of the old name in a new one, which must stay within the limit on names
 
 
@@ -41,6 +44,9 @@ async def replace_when_deleted(
     old = watch.registration
     while active.get(old.name) is watch:
         if is_deleted(view, old, watch.writer.head):
+            # A deletion can arrive before the snapshots of the name's next owner, or before its own undoing.
+            await procedures.execute(context, catch_up(view, procedures.AgentTimer(context), CATCH_UP_MS))
+        if active.get(old.name) is watch and is_deleted(view, old, watch.writer.head):
             new = _successor(context, watch)
             with suppress(ApiError, StoreError):  # the registry was not saved; the next start finds the deletion again
                 await replace(watch, new)

@@ -64,6 +64,7 @@ def test_a_watch_that_returns_after_the_deletion_stays_protected_beside_the_new_
         fleet.terminate("c")
         remove(fleet, "a")
         watch_later = ("watch", str(write(tmp_path / "new/notes.txt", "new").parent), "--name", "notes")
+        fleet.until(lambda: not fleet.ask("b", "watches"), "b hides the snapshots")
         fleet.spore("a", *watch_later)
         fleet.until(lambda: fleet.ask("b", "watches"), "b knows the new directory")
         write(tmp_path / "old/notes.txt", "old, edited")

@@ -7,13 +7,14 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from node.agent import procedures, trash
+from node.agent import trash
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.lookup import not_found
 from node.api.snapshots import newest_record
 from node.dbsearch.queries import QueryFailedError
 from node.ipc.errors import ApiError
+from node.runtime import procedures
 from node.streams.writer import ask_all
 from protocol.errors import Code, Reason
 from protocol.names import folder_name

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from node.agent import procedures
 from node.agent.agent import Agent
 from node.api.handlers.retired import RetiredHandler
 from node.api.run_history import id_of
 from node.api.run_saves import meant_saves
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.runtime import procedures
 from protocol.composites import Position, is_index
 from protocol.errors import Code
 from protocol.holds import INPUT_LABEL, LABEL, Cause, Hold

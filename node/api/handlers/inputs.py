@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
-from node.agent import procedures
 from node.agent.agent import Agent
 from node.api.snapshots import as_file, newest_record
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from node.ipc.runs import require_run_name
+from node.runtime import procedures
 from protocol.clock import stamp_ms
 from protocol.errors import Code
 from protocol.fleet import WATCH_KIND

@@ -9,7 +9,6 @@ from functools import partial
 from glob import escape
 from typing import Any
 
-from node.agent import procedures
 from node.agent.agent import Agent
 from node.agent.trash import ask_each, glob_matches, is_glob
 from node.api import responses as r
@@ -21,6 +20,7 @@ from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
 from node.live import marks
+from node.runtime import procedures
 from node.streams.writer import StreamError, ask_all
 from protocol import events as e
 from protocol.clock import age_ms

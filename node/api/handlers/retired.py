@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from node.agent import procedures, trash
+from node.agent import trash
 from node.agent.agent import Agent
 from node.api.downloads import Blocks, Downloads, begun
 from node.api.handlers.put import PutHandler
@@ -18,6 +18,7 @@ from node.api.lookup import ask_core
 from node.api.retired_rows import retired_rows, with_its_step
 from node.backup.ssh_index import noted
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.runtime import procedures
 from protocol.composites import is_index
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords
