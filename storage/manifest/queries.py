@@ -94,6 +94,7 @@ _WRITTEN = (
 )
 SLICE_ROWS = 2_000  # rows per statement: tens of milliseconds, after which other queries can run
 SLICES = 256  # digest ranges by first byte, so that other queries can run in between
+UNSLICED_PLACES_MAX = 1_000  # these are counted in less time than the thread switches of all slices take
 QUICK_SECONDS = 0.05  # faster sums are not cached
 HELD_SHARE = 50  # slower sums are cached so that they take at most 1/50 of the time
 _PREFIX = "substr(name, 1, instr(name, '/') + max(instr(substr(name, instr(name, '/') + 1), '/') - 1, -1))"
@@ -260,7 +261,8 @@ class Queries:
     async def held_for_others(self, node: NodeId) -> int:
         """Return the bytes stored here for other nodes: content of which `node` is not the origin."""
         total = 0
-        for first, end in _slices(SLICES):
+        is_large = await self._rows("SELECT 1 FROM places LIMIT 1 OFFSET ?", (UNSLICED_PLACES_MAX,))
+        for first, end in _slices(SLICES if is_large else 1):
             total += int((await self._rows(_HELD_FOR_OTHERS, (first, end, node)))[0][0])
         return total
 

@@ -21,6 +21,7 @@ from storage.manifest.manifest import START, Manifest, ManifestFailedError
 from storage.manifest.queries import (
     DIGESTS_AT_ONCE,
     GLOB_BYTES_MAX,
+    UNSLICED_PLACES_MAX,
     InvalidQueryError,
     KindTotal,
     Listed,
@@ -344,3 +345,14 @@ def test_while_another_process_has_the_lock_a_commit_waits_and_the_loop_does_not
         await manifest.close()
 
     asyncio.run(body())
+
+
+@pytest.mark.parametrize("count", [0, 3, UNSLICED_PLACES_MAX + 1])
+def test_replica_bytes_leave_out_own_content_in_a_store_of_any_size(tmp_path: Path, count: int) -> None:
+    async def body(manifest: Manifest) -> None:
+        own = record()
+        replicas = [place(f"replica-{number}", Random(number).randbytes(32)) for number in range(count)]
+        await manifest.apply([of(own), Batch(places=(place("own", own.digest), *replicas))])
+        assert await manifest.queries.held_for_others(own.origin) == 10 * count
+
+    with_manifest(tmp_path, body)
