@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from blake3 import blake3
 
@@ -190,10 +191,16 @@ def stopped(fleet: LocalFleet, *nodes: str) -> Iterator[None]:
     for node in nodes:
         signalled(fleet, node, signal.SIGSTOP)
     try:
+        fleet.until(lambda: all(is_frozen(fleet, node) for node in nodes), "the agents are frozen", GENEROUS_SECONDS)
         yield
     finally:
         for node in nodes:
             signalled(fleet, node, signal.SIGCONT)
+
+
+def is_frozen(fleet: LocalFleet, node: str) -> bool:
+    """One thread receives SIGSTOP, and the others keep running until that thread gets a core."""
+    return psutil.Process(fleet.nodes[node].process.pid).status() == psutil.STATUS_STOPPED
 
 
 def spore(*arguments: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
