@@ -5,7 +5,7 @@ separate process in its own session, and is killed by its pid. The tests of the 
 start agents from a real command line instead.
 
 `popen` replaces `subprocess.Popen` for a test cluster (see `LocalFleet.popen`). Run as a program, this file is the
-server. For each request it forks a monitor, which forks the requested program and reports its exit code.
+server. For each request it forks the requested program, and later reports its exit code.
 """
 
 from __future__ import annotations
@@ -25,15 +25,28 @@ from importlib import import_module
 from typing import IO, Any
 
 from node import cli
+from node.config import parse_fleet
 from node.host.fast_start import importing_agent, prepare_process
+from node.ingest.patterns import KindPatterns
 from tests.support.orphans import die_with_the_parent
 from tests.support.paths import ROOT
 
 SPORE = [sys.executable, "-m", "node.cli"]
 REQUEST_BYTES_MAX = 1 << 17
-PRELOADED = ("node.daemon", "numpy", "rich.progress")
+DESCRIPTORS_MAX = 1024  # the server has one for each running child
+PRELOADED = ("node.daemon", "numpy", "rich.progress", "cryptography.hazmat.backends.openssl", "encodings.idna")
 # Commands import these on demand, which would cost each child up to a third of a second.
-PRELOADED_PACKAGES = ("node.cli", "node.objectstore", "node.restore", "node.run", "node.watch", "node.workflows")
+PRELOADED_PACKAGES = (
+    "node.cli",
+    "node.backup",
+    "node.live",
+    "node.objectstore",
+    "node.render",
+    "node.restore",
+    "node.run",
+    "node.watch",
+    "node.workflows",
+)
 
 
 class Forked(subprocess.Popen[bytes]):
@@ -91,40 +104,56 @@ def _server() -> socket.socket:
 
 def _serve(requests: socket.socket) -> bool:
     """Serve fork requests until the socket closes. Return True in a child that must run the command in `sys.argv`."""
+    children: dict[int, int] = {}  # the pipe for each pid's exit code
+    woken, wakes = os.pipe2(os.O_NONBLOCK)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.set_wakeup_fd(wakes)
     while True:
+        ready, _, _ = select.select([requests, woken], [], [])
+        if woken in ready:
+            os.read(woken, select.PIPE_BUF)
+            _report_exits(children)
+        if requests not in ready:
+            continue
         request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
         if not request:
             return False
-        if os.fork() == 0 and _monitor(*passed):
-            arguments, env = json.loads(request)
-            os.environ.clear()
-            os.environ.update(env)
-            sys.argv = ["spore", *arguments]
+        *streams, tells = passed
+        pid = os.fork()
+        if pid == 0:
+            requests.close()
+            _prepare_child(request, streams)
             return True
-        for number in passed:
+        for number in streams:
             os.close(number)
-        with suppress(ChildProcessError):  # reap finished monitors
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
+        children[pid] = tells
+        os.write(tells, f"{pid}\n".encode())
 
 
-def _monitor(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
-    """Fork again and return True in the child. The parent reports the child's pid and exit code, and then exits.
-
-    The server exits with the tests, the monitor with the server, and the child with the monitor.
-    """
+def _prepare_child(request: bytes, streams: Sequence[int]) -> None:
+    """Apply a request. The server exits with the tests, and the child with the server."""
     die_with_the_parent()
-    pid = os.fork()
-    if pid == 0:
-        die_with_the_parent()
-        os.setsid()
-        for number, standard in enumerate((stdin, stdout, stderr)):
-            os.dup2(standard, number)
-        os.closerange(3, 256)
-        return True
-    os.write(tells, f"{pid}\n".encode())
-    os.write(tells, f"{os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])}\n".encode())
-    os._exit(0)
+    os.setsid()
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    for number, standard in enumerate(streams):
+        os.dup2(standard, number)
+    os.closerange(3, DESCRIPTORS_MAX)
+    arguments, env = json.loads(request)
+    os.environ.clear()
+    os.environ.update(env)
+    sys.argv = ["spore", *arguments]
+
+
+def _report_exits(children: dict[int, int]) -> None:
+    while children:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if not pid:
+            return
+        tells = children.pop(pid)
+        with suppress(BrokenPipeError):  # the test does not wait for this child
+            os.write(tells, f"{os.waitstatus_to_exitcode(status)}\n".encode())
+        os.close(tells)
 
 
 def _preload() -> None:
@@ -135,6 +164,15 @@ def _preload() -> None:
             parts = path.relative_to(ROOT).with_suffix("").parts
             if "injected" not in parts:  # that code belongs in a trainer
                 import_module(".".join(parts))
+
+
+def _compile_default_globs() -> None:
+    """Fill the cache of `re`, because every agent compiles these patterns when it starts."""
+    kinds = parse_fleet("{cluster: demo, hosts: {a: {address: '127.0.0.1:1'}}}").kinds
+    files = KindPatterns({kind.name: kind.paths for kind in kinds}, {kind.name: kind.usual for kind in kinds})
+    files.kind_of("file")
+    folders = KindPatterns({}, {kind.name: kind.usual_folders for kind in kinds})
+    folders.kind_of("folder")
 
 
 def _end() -> None:
@@ -149,6 +187,7 @@ if __name__ == "__main__":
     atexit.register(_end)  # registered first, so it runs last
     with importing_agent():
         _preload()
+        _compile_default_globs()
     prepare_process()  # after the imports, or every child would compile the dataclass methods that it uses
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the tests, and the server exits with them
     if _serve(socket.socket(fileno=int(sys.argv[1]))):
