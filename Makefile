@@ -16,8 +16,8 @@ INSTALL := PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-versio
 # Each run lists its slowest tests. SLOWEST=0 lists all.
 SLOWEST ?= 20
 PYTEST := $(BIN)/pytest -q --dist worksteal --durations $(SLOWEST)
-# One worker more than there are cores, because many tests wait for threads and sockets.
-QUICK_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 8 ? cores + 1 : 8)))
+# Three workers more than there are cores, because many tests wait for threads and sockets.
+QUICK_WORKERS ?= $(shell cores=$$(getconf _NPROCESSORS_ONLN); echo $$((cores < 5 ? cores + 3 : 8)))
 # More workers than a small machine has cores, because the system tests mostly wait for agents.
 WORKERS ?= 6
 # The tests start hundreds of agents. With this variable set, each agent would compile every module again.

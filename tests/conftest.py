@@ -1,9 +1,11 @@
 """Settings for all tests, and the options that select the tiers of tests/tiers.py."""
 
+import fcntl
 import gc
 import os
 import signal
 import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -101,9 +103,22 @@ def pytest_ignore_collect(collection_path, config):
     file = name_below_tests(collection_path)
     if config.option.tier == "quick" and tiers.is_system_file(file):
         return True
+    if config.option.tier == "system" and collection_path.match("test_*.py") and not tiers.may_have_system_tests(file):
+        return True
     if config.option.deadlines and collection_path.is_file() and file not in tiers.DEADLINE_TESTS:
         return True
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker rewrite the assertions of a new file. The others wait, and then load the cached result."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        with suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def is_selected(item, config) -> bool:

@@ -15,6 +15,8 @@ from collections.abc import Collection, Mapping
 from fnmatch import fnmatchcase
 from functools import cache
 
+from tests.support.paths import ROOT
+
 Table = Mapping[str, tuple[str, ...]]
 TIERS = ("quick", "system", "long")
 SYSTEM_MARKERS = {"system", "root", "processes"}
@@ -503,6 +505,15 @@ def is_system_file(file: str) -> bool:
     return any(fnmatchcase(file, pattern) for pattern in SYSTEM_FILES)
 
 
+@cache
+def may_have_system_tests(file: str) -> bool:
+    """Decide from its text whether the system tier must import a test file. The other tiers verify the answer."""
+    if is_system_file(file) or file in DEADLINE_TESTS:
+        return True
+    source = (ROOT / "tests" / file).read_text()
+    return any(f"mark.{marker}" in source for marker in SYSTEM_MARKERS)
+
+
 def matches(test: str, pattern: str) -> bool:
     function = test.partition("[")[0]
     literal_brackets = pattern.replace("[", "[[]")
@@ -521,5 +532,6 @@ def tier_of(file: str, test: str, markers: Collection[str]) -> str:
     if "soak" in markers or is_listed(SLOW_TESTS, file, test):
         return "long"
     if is_system_file(file) or SYSTEM_MARKERS.intersection(markers) or is_listed(DEADLINE_TESTS, file, test):
+        assert may_have_system_tests(file), f"no tier would run {test}; add {file} to SYSTEM_FILES"
         return "system"
     return "quick"

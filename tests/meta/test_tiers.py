@@ -21,6 +21,11 @@ def test_every_listed_test_exists(table: tiers.Table) -> None:
             assert any(tiers.matches(function, pattern.partition("[")[0]) for function in functions), (file, pattern)
 
 
+def test_a_system_test_in_a_file_that_the_system_tier_ignores_is_refused() -> None:
+    with pytest.raises(AssertionError, match="no tier would run"):
+        tiers.tier_of("meta/test_tiers.py", "test_with_an_imported_marker", {"root"})
+
+
 def runs_in_ci(file: str, function: str) -> bool:
     is_soak = re.search(rf"@pytest\.mark\.soak\n(@.*\n)*def {function}\(", source_of(file))
     return not is_soak and not tiers.is_listed(tiers.SLOW_TESTS, file, function)
