@@ -55,8 +55,8 @@ class ResetDetector:
         an application that always rewrites its rows would fill the disks.
         """
         live = [version for version in versions if version.state is State.LIVE]
+        rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
         discontinued = self._discontinued(copy, live, stop)
-        rows = _try_sample(copy, stop)
         if live and not discontinued:
             rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
             self._reset_times = []

@@ -382,3 +382,18 @@ def test_a_failed_sample_does_not_hide_the_next_reset(story: Story, tmp_path: Pa
         story.snapshot(old, kept_here=False)
     story.snapshot(made(tmp_path / "new", rows=5, seed=2))
     assert list(story.kept.values()) == ["2"]
+
+
+def test_a_reset_of_a_live_file_during_a_check_is_found_by_the_next(story: Story, tmp_path: Path) -> None:
+    live = made(tmp_path / "live", rows=50)
+    story.snapshot(live, kept_here=False)
+
+    def compare_and_reset(*arguments, **options):
+        is_continued = continues(*arguments, **options)
+        made(live, rows=50, seed=2)
+        return is_continued
+
+    with patch("node.ingest.sqlite.reset_detection.continues", compare_and_reset):
+        story.snapshot(live, kept_here=False)
+    story.snapshot(live)
+    assert list(story.kept.values()) == ["2"]
