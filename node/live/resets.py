@@ -47,7 +47,7 @@ class _Candidates:
     """The snapshots that await a check. The first sign of each type counts, because it follows the original rows."""
 
     before_replacement: Record | None = None  # another file may have taken the path
-    before_rewrite: Record | None = None  # a full scan or a new schema followed, so the file may have been reset
+    before_rewrite: Record | None = None  # a full scan, a new schema or a large rewrite followed
 
     def snapshots(self) -> list[Record]:
         return [index for index in (self.before_replacement, self.before_rewrite) if index is not None]
@@ -86,7 +86,11 @@ class ResetGuard:
         if tracker.was_replaced():
             candidates.before_replacement = candidates.before_replacement or head
         has_new_schema = tracker.has_new_schema()
-        if has_new_schema or tracker.scan_seconds is not None:
+        # A worker that reconnects can replace all rows without causing a scan. Any commit rewrites a small file.
+        was_rewritten = candidates is self._candidates and tracker.was_rewritten()
+        if was_rewritten:
+            self.check_soon()
+        if has_new_schema or was_rewritten or tracker.scan_seconds is not None:
             candidates.before_rewrite = candidates.before_rewrite or head
         self._awaits_checkpoint |= has_new_schema
 

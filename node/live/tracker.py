@@ -51,6 +51,7 @@ VERIFY_PAGES_MAX = 2048  # compared with each snapshot of a database, in place o
 BLOCK_SECONDS = (3.0, 4.0, 60.0)  # for each scan under a lock; Python's default busy timeout is 5 s
 MISSED_LOG_WEIGHT = 0.1  # scales a scan's cost while logs are caught, so that such scans may take half a core
 OPENERS_SECONDS = 5.0  # between checks that the writer of a database on a shared root is still on this host
+REWRITTEN_SHARE = 0.25  # of a file; a reset that refills less of it counts as a loss of half the data
 QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
 QUERY_AGAIN_SECONDS = 0.05
 
@@ -90,6 +91,7 @@ class Tracker:
         self._reader = PageReader(self.source, self.capture)
         self.saved_bytes = 0  # the size of the file in the last snapshot
         self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
+        self._stored_bytes = 0  # the changed pages of the last snapshot
         self._whole_copy: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
         self._failing_since: float | None = None
         self._schema_cookie = b""  # at the last call of `has_new_schema`
@@ -139,6 +141,7 @@ class Tracker:
                 self._note_scan(began_at, time.thread_time() - cpu_before, self.capture.written_bytes - written_before)
         self._failing_since = None
         self.saved_bytes = size
+        self._stored_bytes = self.capture.written_bytes - written_before
         meta = self._file_meta()
         snapshot = self.capture.finish(size)
         if snapshot is None:
@@ -288,6 +291,12 @@ class Tracker:
         replaced = self.source.replaced
         self.source.replaced = False
         return replaced
+
+    def was_rewritten(self) -> bool:
+        """Whether much of the main file changed in the last snapshot. The WAL is left out, because checks ignore it."""
+        assert isinstance(self.source, DatabaseSource), "a log is not checked for resets"
+        wal_bytes = self.source.wal.generation.frames * self.source.page_bytes
+        return self._stored_bytes - wal_bytes >= REWRITTEN_SHARE * self.saved_bytes
 
     def has_new_schema(self) -> bool:
         """Return whether the database's schema has changed since the last call, as it does with `DROP TABLE`."""

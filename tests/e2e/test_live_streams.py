@@ -130,12 +130,14 @@ def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_
         assert dump_of(fetched(fleet, "b", NAME)) == new
 
 
-@pytest.mark.parametrize("reset", ["after a gap", "in the WAL", "before its first sign"])
+@pytest.mark.parametrize("reset", ["after a gap", "in a deleted journal", "in the WAL", "before its first sign"])
 def test_the_rows_of_a_large_database_are_kept_after_a_reset_in_place(reset: str) -> None:
     with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()
         with stopped(fleet, "a"):  # so that the first snapshot is large, and has a sample of these rows
             writer.run(f"{CREATE}; {FILL}")
+            if reset == "in a deleted journal":
+                writer.run("PRAGMA journal_mode=DELETE")
         fleet.until(lambda: NAME in fleet.ask("a", "status")["lag_seconds"], "a follows it", GENEROUS_SECONDS)
         acknowledged(fleet)
         if reset != "before its first sign":
@@ -148,6 +150,10 @@ def test_the_rows_of_a_large_database_are_kept_after_a_reset_in_place(reset: str
                 writer.run("close")
                 writer.run(f"DELETE FROM games; {FILL}")
                 writer.run("close")
+        elif reset == "in a deleted journal":
+            writer.run("BEGIN; UPDATE games SET moves = randomblob(2000)")
+            fleet.ask("a", "status")  # meanwhile the agent opens the journal, so that it needs no scan
+            writer.run("COMMIT")
         elif reset == "in the WAL":
             writer.run(f"BEGIN; DROP TABLE games; {CREATE.partition(';')[2]}; {refill}; COMMIT")
             acknowledged(fleet)
