@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from node.watch.watch import Watch
 
 CHECK_SECONDS = 1.0
-CATCH_UP_MS = 5_000  # short, because the directory gets no snapshot meanwhile
+CATCH_UP_MS = 2_000  # well within a final flush, because the directory gets no snapshot meanwhile
 STEM_CHARACTERS_MAX = 40  # of the old name in a new one, which must stay within the limit on names
 
 
