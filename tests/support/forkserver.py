@@ -127,7 +127,8 @@ def _serve(requests: socket.socket) -> bool:
         for number in streams:
             os.close(number)
         children[pid] = tells
-        os.write(tells, f"{pid}\n".encode())
+        with suppress(BrokenPipeError):  # the test was interrupted
+            os.write(tells, f"{pid}\n".encode())
 
 
 def _prepare_child(request: bytes, streams: Sequence[int]) -> None:
