@@ -538,6 +538,7 @@ class Follower:
         self._resets.note_changes(tracker, self.head)
         if not self.whole.is_large:
             return ()
+        await self._resets.note_rewrite(tracker, self._shared.quick, self.head)
         return await self._resets.check_if_due(tracker, self._shared.quick, began)
 
     async def _commit(self, snapshot: Snapshot, meta: Meta) -> Record:

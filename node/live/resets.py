@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from node.ingest.sqlite.reset_detection import ResetCheck, label_of
 from node.live import marks
-from node.live.tracker import Tracker
+from node.live.tracker import RowComparison, Tracker
 from node.runtime.context import AgentContext
 from node.streams.writer import StreamError, StreamWriter, ask_all
 from protocol.composites import AFTER, NEEDS, Meta
@@ -86,13 +86,21 @@ class ResetGuard:
         if tracker.was_replaced():
             candidates.before_replacement = candidates.before_replacement or head
         has_new_schema = tracker.has_new_schema()
-        # A worker that reconnects can replace all rows without causing a scan. Any commit rewrites a small file.
-        was_rewritten = candidates is self._candidates and tracker.was_rewritten()
-        if was_rewritten:
-            self.check_soon()
-        if has_new_schema or was_rewritten or tracker.scan_seconds is not None:
+        if has_new_schema or tracker.scan_seconds is not None:
             candidates.before_rewrite = candidates.before_rewrite or head
         self._awaits_checkpoint |= has_new_schema
+
+    async def note_rewrite(self, tracker: Tracker, threads: Executor, head: Record | None) -> None:
+        """Make `head` a candidate if a rewrite has removed the sampled rows, which need not have caused a scan.
+
+        Any other rewrite makes no check due: a new sample of half-replaced rows would hide a reset in two commits.
+        """
+        if self._sampled is None or not tracker.was_rewritten():
+            return
+        comparison = await self._context.loop.run_in_executor(threads, tracker.compare_rows, self._sampled)
+        if comparison is RowComparison.DISCONTINUED:
+            self._candidates.before_rewrite = self._candidates.before_rewrite or head
+            self.check_soon()
 
     def _candidates_for(self, index: Record | None) -> _Candidates:
         """Return the candidates that await the same check as a snapshot, which depends on its database's size."""

@@ -91,7 +91,8 @@ class Tracker:
         self._reader = PageReader(self.source, self.capture)
         self.saved_bytes = 0  # the size of the file in the last snapshot
         self.scan_seconds: float | None = None  # the CPU time of the last attempt, if it had a full scan
-        self._stored_bytes = 0  # the changed pages of the last snapshot
+        self._stored_bytes = 0  # for the last snapshot, with its failed attempts
+        self._all_stored_bytes = 0  # up to that snapshot
         self._whole_copy: SnapshotFacts | None = None  # set if the last snapshot was read from a whole copy
         self._failing_since: float | None = None
         self._schema_cookie = b""  # at the last call of `has_new_schema`
@@ -141,7 +142,8 @@ class Tracker:
                 self._note_scan(began_at, time.thread_time() - cpu_before, self.capture.written_bytes - written_before)
         self._failing_since = None
         self.saved_bytes = size
-        self._stored_bytes = self.capture.written_bytes - written_before
+        self._stored_bytes = self.capture.written_bytes - self._all_stored_bytes
+        self._all_stored_bytes = self.capture.written_bytes
         meta = self._file_meta()
         snapshot = self.capture.finish(size)
         if snapshot is None:

@@ -183,6 +183,20 @@ def test_a_write_that_bypasses_sqlite_is_found_without_a_full_scan(bench: Bench)
         assert snapshot is not None
 
 
+@MODES
+def test_a_rewrite_in_a_deleted_log_is_noticed_without_a_scan(bench: Bench, mode: str) -> None:
+    start(bench, mode)
+    with tracking(bench, MemoryStore(bench.folder)) as reading:
+        reading.take(is_requested=True, is_last_chance=False)
+        for sql, is_rewrite in ((TOUCH.format("id"), True), (PLAY, False)):
+            begin(bench, sql)
+            bench.run("COMMIT")
+            bench.run("close")
+            reading.take(is_requested=True, is_last_chance=False)
+            assert reading.was_rewritten() == is_rewrite
+            assert reading.scan_seconds is None
+
+
 def test_only_frequent_scans_are_postponed() -> None:
     pacing = Pacing(changed_at=0)
     pacing.delay_next_scan(100, 0.75, 1)
