@@ -50,7 +50,9 @@ def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("nodes", [250, pytest.param(scaled(1_000, least=100), id="long", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "nodes", [250, pytest.param(scaled(1_000, least=LARGE_FLEET + 1), id="long", marks=pytest.mark.soak)]
+)
 def test_a_large_cluster_agrees(nodes: int) -> None:
     report = run("convergence", nodes, seed=1)
     assert report.nodes == nodes > LARGE_FLEET

@@ -24,7 +24,7 @@ def test_no_seed_breaks_a_rule_and_jobs_die_resume_and_save_steps_again() -> Non
 def test_the_best_progress_survives_jobs_that_start_from_zero(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "FROM_ZERO_CHANCE", 0.8)
     hits: set[str] = set()
-    for seed in range(1, 5):
+    for seed in SEEDS:
         world = build_case(Case("shards", seed, nodes=4, seconds=30, faults=()))
         world.jobs.runs = [jobs.Run("watch/run", 1)]
         world.run()
