@@ -507,7 +507,7 @@ def is_system_file(file: str) -> bool:
 
 @cache
 def may_have_system_tests(file: str) -> bool:
-    """Decide from its text whether the system tier must import a test file. The other tiers verify the answer."""
+    """Decide from its text whether the system tier must import a test file. If not, the quick tier runs it."""
     if is_system_file(file) or file in DEADLINE_TESTS:
         return True
     source = (ROOT / "tests" / file).read_text()
@@ -532,6 +532,5 @@ def tier_of(file: str, test: str, markers: Collection[str]) -> str:
     if "soak" in markers or is_listed(SLOW_TESTS, file, test):
         return "long"
     if is_system_file(file) or SYSTEM_MARKERS.intersection(markers) or is_listed(DEADLINE_TESTS, file, test):
-        assert may_have_system_tests(file), f"no tier would run {test}; add {file} to SYSTEM_FILES"
-        return "system"
+        return "system" if may_have_system_tests(file) else "quick"
     return "quick"

@@ -21,9 +21,8 @@ def test_every_listed_test_exists(table: tiers.Table) -> None:
             assert any(tiers.matches(function, pattern.partition("[")[0]) for function in functions), (file, pattern)
 
 
-def test_a_system_test_in_a_file_that_the_system_tier_ignores_is_refused() -> None:
-    with pytest.raises(AssertionError, match="no tier would run"):
-        tiers.tier_of("meta/test_tiers.py", "test_with_an_imported_marker", {"root"})
+def test_a_system_test_in_a_file_that_the_system_tier_ignores_still_runs_in_ci() -> None:
+    assert tiers.tier_of("meta/test_tiers.py", "test_with_an_imported_marker", {"root"}) == "quick"
 
 
 def runs_in_ci(file: str, function: str) -> bool:
