@@ -21,7 +21,7 @@ sync_routing:
     - {host: backup.example.com, path: /backups/fleet, schedule: "0 */6 * * *"}
 
 kinds:                               # these match their default globs; set `paths: [...]` to change them
-  game:       {namespace: node, snapshot: sqlite, keep_wal: true}   # read docs/guides/sqlite.md before moving one
+  game:       {namespace: node, snapshot: sqlite}
   model:      {strategy: broadcast, roles: [training, selfplay]}
   npz:        {roles: [training]}
   checkpoint: {roles: [training], versions: 3}
