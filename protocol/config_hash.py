@@ -19,6 +19,8 @@ _LATER_OF_KINDS: Mapping[str, object] = {
     "rows": None,
     "expire_newest": False,
     "keep_wal": False,
+    "replicas": None,
+    "publishers": (),
 }
 _LATER_OF_ROUTING: Mapping[str, object] = {
     "snapshot_host": None,

@@ -242,6 +242,12 @@ class KindSettings(Section):
     roles: list[Role] | None = _setting(
         "list of roles", "the roles of the hosts that want this kind; empty means no restriction", max_length=64
     )
+    publishers: list[Role] | None = _setting(
+        "list of roles", "only files from these roles become the newest version; empty means any role", max_length=64
+    )
+    replicas: Annotated[str | None, _reads(values.read_folder_glob)] = _setting(
+        "directory", "with `namespace: node`, spore's directory for the files of other nodes, instead of `peers`"
+    )
     versions: Annotated[int | None, _count(1, 1000)] = _setting("count", "how many durable versions to keep")
     snapshot: Annotated[str | None, _choice("sqlite")] = _setting(
         "sqlite", "snapshot closed databases too; open ones always get snapshots, whatever their kind"

@@ -162,7 +162,16 @@ class Policy:
             return None
         if record.origin == self.ctx.node and (is_snapshot(kind, record) or _has_live_path(record)):
             return None  # the path belongs to the live database, the symlink or the open file
-        return publication_path(record.name, record.origin, self.ctx.node, kind.namespace == "node")
+        return self.plain_path(record)
+
+    def plain_path(self, record: Record) -> str:
+        """Return the path at which programs on this node expect the file of a version or a snapshot.
+
+        Raises InvalidNameError if the name is not `publishable`.
+        """
+        kind = self.ctx.kind(record.name)
+        is_per_node = kind is not None and kind.namespace == "node"
+        return publication_path(record.name, record.origin, self.ctx.node, is_per_node)
 
     def _may_take(self, path: str, record: Record) -> bool:
         """Whether a version may be written to `path`, displacing the file that the manifest lists there, if any."""
