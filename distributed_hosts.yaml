@@ -1,4 +1,5 @@
-# An example cluster. Agents, the Ansible inventory and the simulator share this file (spore simulate --hosts FILE).
+# An example cluster: the self-play fleet of docs/guides/self-play.md.
+# Agents, the Ansible inventory and the simulator share this file (spore simulate --hosts FILE).
 # It shows the most commonly changed settings; docs/reference/settings.md explains all of them.
 # `spore check distributed_hosts.yaml` reports every error with its line number.
 
@@ -20,13 +21,17 @@ sync_routing:
   allowed_external_storage:
     - {host: backup.example.com, path: /backups/fleet, schedule: "0 */6 * * *"}
 
-kinds:                               # these match their default globs; set `paths: [...]` to change them
-  game:       {namespace: node, snapshot: sqlite}
-  model:      {strategy: broadcast, roles: [training, selfplay]}
-  npz:        {roles: [training]}
-  checkpoint: {roles: [training], versions: 3}
+kinds:                               # paths are relative to each host's root
+  # Every trainer gets the games of every other host, as data/games/synced/HOST/PATH.
+  game:       {paths: [data/games/**/*.db, data/selfplay/**/*.db, games/**/*.db], namespace: node, snapshot: sqlite, roles: [training], replicas: data/games/synced}
+  gamelog:    {paths: [data/games/**/*.jsonl, data/selfplay/**/*.jsonl, games/**/*.jsonl], namespace: node, roles: [training], replicas: data/games/synced}
+  # Every host gets the models and their checksums, also a rental that is not listed below. Only trainers publish
+  # them, and `handover` lets one trainer's promotion replace the file that another trainer has promoted.
+  model:      {paths: [models/**/*.pth, models/**/*.pt, models/**/*.sha256], strategy: broadcast, publishers: [training], handover: true}
+  npz:        {paths: [data/training/**/*.npz, training/**/*.npz], roles: [training]}
+  checkpoint: {roles: [training], versions: 3}   # without `paths`, a default kind keeps its globs
 
-hosts:
+hosts:                               # programs run in their host's `root`, which is ~/.spore/files by default
   # A permanent machine that has the CA key and admits nodes, but stores no replicas.
   coordinator:   {address: 192.0.2.10:7946, provider: hetzner, region: fsn1, role: coordinator, issuer: true}
 
@@ -48,10 +53,11 @@ hosts:
 
   # Self-play machines. The one at home cannot be dialled: it has no address and dials out.
   # hetzner-sp-1 is the second issuer, in case the coordinator is lost.
-  hetzner-sp-1:  {address: 192.0.2.41:7946, provider: hetzner, region: hel1, role: selfplay, issuer: true}
-  vultr-sp-1:    {address: 192.0.2.51:7946, provider: vultr, region: ewr, role: selfplay}
+  hetzner-sp-1:  {address: 192.0.2.41:7946, provider: hetzner, region: hel1, role: selfplay, root: /srv/selfplay, issuer: true}
+  vultr-sp-1:    {address: 192.0.2.51:7946, provider: vultr, region: ewr, role: selfplay, root: /mnt/selfplay}
   home-sp-1:     {domain: home, role: selfplay, max_disk_usage_percent: 50}
 
   # Hourly rentals: the provider maps only one port, and can reclaim them at any time.
+  # Further rentals need no entry: they join with `spore token --ephemeral --role selfplay`.
   vast-3090-1:   {address: 192.0.2.61:7946, advertise: 203.0.113.61:40122, provider: vast, role: selfplay}
   runpod-spot-1: {address: 192.0.2.71:7946, provider: runpod, region: eu-ro-1, role: selfplay, sync_priority: low}

@@ -54,7 +54,7 @@ def test_the_example_of_the_repository_loads_without_a_warning() -> None:
     )
     model = fleet.kind("model")
     assert model is not None
-    assert (model.roles, model.strategy, model.versions) == (("training", "selfplay"), "broadcast", 3)
+    assert (model.roles, model.publishers, model.strategy, model.versions) == ((), ("training",), "broadcast", 3)
 
 
 def test_the_starter_file_is_valid_and_equals_the_defaults() -> None:
