@@ -33,6 +33,7 @@ from protocol.guests.gateway import Gateway
 from protocol.guests.link import GuestLink
 from protocol.guests.walks import Walks
 from protocol.maintenance import held_copies
+from protocol.maintenance.deleted_replicas import DeletedReplicas
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.former_stores import in_former_stores, withdraw_former
 from protocol.maintenance.held_saves import HeldSaves
@@ -127,7 +128,8 @@ class NodeCore:
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
-        self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
+        self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
+        self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions, self.deleted_replicas)
         keeping = OwnParts(self.streams, self.eviction).keeping
         self.releases = Releases(self.publications, keeping, self.eviction.add_own)
         self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
@@ -169,12 +171,12 @@ class NodeCore:
             e.Adopt: self.adoption.adopt,
             e.AdoptRecords: self.adoption.adopt_records,
             e.Remove: self.acceptance.remove,
-            e.Follow: self.publications.follow,
+            e.Follow: self._on_follow,
             e.Declare: self.acceptance.declare,
             e.CatchUp: self._on_catch_up,
             e.Await: self.acceptance.await_copies,
             e.Want: lambda event: self.inbound.fetch_for_user(event.request, event.record, event.direct),
-            e.Sync: lambda event: self.sync_requests.begin(event.request, event.records, event.to),
+            e.Sync: self._on_sync,
             e.Cancel: self._on_cancel,
             e.Durable: self._on_durable,
             e.DurableFailed: self._on_durable_failed,
@@ -185,12 +187,13 @@ class NodeCore:
             e.Challenged: lambda event: self.members.on_challenge(event.peer, event.incarnation, event.instance),
             e.DialFailed: self._on_dial_failed,
             e.Received: self._on_message,
-            e.Reserved: self.inbound.on_reserved,
+            e.Reserved: self._on_reserved,
             e.Uploaded: lambda event: self.outbound.on_uploaded(event.transfer, event.error, event.unreachable),
             e.Arrived: self.inbound.on_arrived,
             e.Pulled: self.swarms.on_pulled,
             e.Published: self.publications.on_published,
             e.Withdrawn: self._on_withdrawn,
+            e.ReplicaDeleted: lambda event: self.deleted_replicas.note(event.name, event.hlc),
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,
@@ -359,6 +362,7 @@ class NodeCore:
         resume_found_parts(self.backlog, self._enqueue_again)
         suspend_lost_parts(self.backlog)
         self.repair.pump()
+        self.policy.cleanups.forget_snapshots()
         self.eviction.tick()
         self.root_peers.tick()
         self.sweep.tick(self.anti_entropy.is_receiving_backlog())
@@ -404,6 +408,7 @@ class NodeCore:
         self.sweep.settled.on_rows(rows)
         for record in rows.records:
             self.retention.on_record(record)
+            self.deleted_replicas.on_record(record)
             if record.kind == RESERVED_KIND:
                 self._note_declaration(record)
         concerned = [h for h in rows.holdings if self.backlog.awaits(h.digest) or self.swarms.awaits(h.digest)]
@@ -435,7 +440,23 @@ class NodeCore:
         unreplicated = [p.record for holding in holdings for p in self.backlog.of(holding.digest) if p.own]
         self.ctx.catalog.expect([r.name for r in unreplicated], placed=[r.digest for r in unreplicated])
 
+    def _on_follow(self, event: e.Follow) -> None:
+        self.deleted_replicas.bring_back(self.ctx.versions(event.name)[:1])
+        self.publications.follow(event)
+
+    def _on_sync(self, event: e.Sync) -> None:
+        if event.to in ("", self.ctx.node):
+            self.deleted_replicas.bring_back(event.records)
+        self.sync_requests.begin(event.request, event.records, event.to)
+
+    def _on_reserved(self, event: e.Reserved) -> None:
+        if any(event.refused):
+            self.eviction.on_shortage()
+        self.inbound.on_reserved(event)
+
     def _on_withdrawn(self, event: e.Withdrawn) -> None:
+        if event.vacated:
+            self.deleted_replicas.on_vacated(event.place)
         removed = self.acceptance.removed_names(event) if event.removed else []
         self.acceptance.withdrawn(event)
         self.deletions.on_withdrawn(event.place)
@@ -480,8 +501,11 @@ class NodeCore:
         held_copies.copy_linked(self.streams, self.publications, record)
         if folder := folder_of(record.name):
             self.ctx.emit(DocumentChanged(folder))
+        if self.policy.cleanups.name_in(record):
+            self.eviction.on_cleanup()
         name = self.declarations.on_record(record)
         if name:
+            self.deleted_replicas.on_declared(name, record)
             self.sweep.settled.forget()  # the sweep fetches the parts of a pinned stream
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
@@ -533,6 +557,10 @@ class NodeCore:
         self.deletions.on_disk_changed(event, self.policy.series)
         if self.eviction.on_space(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)
+        if self.eviction.is_full and event.accepting:
+            self.inbound.ask_again()
+            self.sweep.hurry(self.ctx.now_ms)  # a full node queues no fetches
+        self.eviction.is_full = not (event.accepting or event.trouble)
         self._advertise_backlog()
 
     def _on_fleet_changed(self, event: e.FleetChanged) -> None:
@@ -665,6 +693,7 @@ class NodeCore:
             self.root_peers.takeover.on_scanned(event.page)
             for record, _ in event.page:
                 held_copies.copy_linked(self.streams, self.publications, record)
+                self.deleted_replicas.on_swept(record)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
         self.walks.on_scanned(event)

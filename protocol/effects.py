@@ -238,7 +238,7 @@ class Publication:
     touched: the data is then stored at `beside`, or below `.spore/` if `beside` is None.
 
     With `spare`, no WAL entry or other version needs the private copy, which is deleted after the publication. The
-    published file may then be a hard link to it.
+    published file may then be a hard link to it. With `returns`, it is published even if a user once deleted it there.
     """
 
     record: Record
@@ -246,6 +246,7 @@ class Publication:
     over: Digest = NO_DIGEST
     beside: str | None = None
     spare: bool = False
+    returns: bool = False
 
 
 @dataclass(frozen=True, slots=True)

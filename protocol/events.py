@@ -331,6 +331,7 @@ class Withdrawn:
     - `damaged`: the disk corrupted it, so it is fetched again, even if a user wrote it.
     - `aside`: where the data is now: a node on our shared root moved it, or a new file at the path has the same data.
     - `is_live`: it is a live database, whose newer state is replicated instead.
+    - `vacated`: its path is empty, and spore did not remove it.
     """
 
     place: Place
@@ -339,6 +340,15 @@ class Withdrawn:
     removed: bool = False
     aside: Place | None = None
     is_live: bool = False
+    vacated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaDeleted:
+    """A user deleted the file that this node had assembled from the version or snapshot with the timestamp `hlc`."""
+
+    name: str
+    hlc: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,6 +549,7 @@ Event = (
     | Pulled
     | Published
     | Withdrawn
+    | ReplicaDeleted
     | HeldChecked
     | MarkSeen
     | Indexed

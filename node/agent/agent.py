@@ -495,7 +495,8 @@ class Agent(AgentContext):
         self.post_from_thread(e.Withdrawn(place, why, damaged=True))
 
     def _recognised_from_thread(self, place: Place, now: Place) -> None:
-        self.post_from_thread(e.Withdrawn(place, f"{place.path} was moved or restored", aside=now))
+        vacated = now.private and self.blobstore.revalidator.links.is_deleted(place.path, place.digest)
+        self.post_from_thread(e.Withdrawn(place, f"{place.path} was moved or restored", aside=now, vacated=vacated))
 
     # --- reconfiguration ---
 

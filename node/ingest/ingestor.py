@@ -268,7 +268,7 @@ class Ingestor:
                     self.unlink_held.add(place.path)
                     continue
             self.unlink_held.discard(place.path)
-            self.post(Withdrawn(place, why, removed=seen and not ours))
+            self.post(Withdrawn(place, why, removed=seen and not ours, vacated=not ours))
 
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Return whether a file in this state, or a directory (path ending in "/"), is ingested or is a replica."""

@@ -1,5 +1,6 @@
 """Evicts replicas: at once in a disk emergency, after a long quiet period if there are more than policy wants, and
 soon, down to one copy, if newer checkpoints of their series supersede them (see replication/series.py).
+A replica that its user deleted (see deleted_replicas.py) is evicted as soon as another replica does not fit.
 
 1. The sweep finds a candidate: a replica that is not pinned or pending here, and that no shared-root peer also holds.
 2. This node sends `Confirm` to one node of every other store that holds it.
@@ -31,6 +32,7 @@ from protocol.context import Context
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
+from protocol.maintenance.deleted_replicas import DeletedReplicas
 from protocol.messages import Confirm, Confirmed
 from protocol.names import is_composite
 from protocol.placement.ranking import PlacementCandidate, candidate_of
@@ -44,7 +46,9 @@ CANDIDATES_MAX = 10_000  # kept from one sweep; the next sweep finds the rest
 ASK_MS = 15_000  # without an answer by then, the copy stays
 PROMISE_MS = 120_000  # how long a confirmed copy is kept: eight times `ASK_MS`
 PROMISES_MAX = 50_000  # above this, nothing more is confirmed
+DIAL_TICKS = 2  # an urgent eviction waits this long for sessions with all holders, then asks the connected ones
 RETRY_MS = 600_000  # before a failed eviction is tried again
+SHORTAGE_MS = 120_000  # space counts as short this long after a refusal: longer than senders wait between offers
 TRIM_SWEEPS = 30  # a surplus copy is evicted after this many intervals since its arrival and any membership change
 
 
@@ -56,6 +60,7 @@ class Candidate:
     wanted: bool
     copies: int
     is_own: bool = False  # the origin's surplus copy
+    dials_left: int = DIAL_TICKS
 
     @property
     def order(self) -> tuple[bool, int, int, str]:
@@ -78,7 +83,13 @@ class Eviction:
     """Chooses copies to evict, and confirms ours to peers that evict theirs."""
 
     def __init__(
-        self, ctx: Context, members: Membership, backlog: ReplicationBacklog, inbound: Inbound, deletions: Deletions
+        self,
+        ctx: Context,
+        members: Membership,
+        backlog: ReplicationBacklog,
+        inbound: Inbound,
+        deletions: Deletions,
+        deleted: DeletedReplicas,
     ) -> None:
         self.ctx = ctx
         self.members = members
@@ -86,6 +97,10 @@ class Eviction:
         self.inbound = inbound
         self.series = inbound.policy.series
         self.deletions = deletions
+        self.deleted = deleted
+        self.is_full = False  # the disk is at its cap or at `max_bytes`
+        self._short_until_ms = 0
+        self._has_unswept_cleanups = True  # no sweep has looked for them during a shortage
         self.excess_bytes = 0  # how much must be freed; 0 if there is no emergency
         self._freed_bytes = 0  # since the last measurement of the disk
         self._candidates: dict[Digest, Candidate] = {}
@@ -113,9 +128,24 @@ class Eviction:
             self.ctx.report("warning", "disk_emergency", why)
         return begins
 
+    def on_shortage(self) -> None:
+        """Note that a replica did not fit."""
+        self._short_until_ms = self.ctx.now_ms + SHORTAGE_MS
+
+    def on_cleanup(self) -> None:
+        self._has_unswept_cleanups = True
+
+    def needs_sweep(self) -> bool:
+        """Whether space is short, and a sweep may find deleted replicas that the last one did not consider."""
+        return self._has_unswept_cleanups and self.deleted.cleanups.exist and self._is_short()
+
+    def _is_short(self) -> bool:
+        return (self.is_full or self.ctx.now_ms < self._short_until_ms) and self.members.policies_agree()
+
     # --- candidates ---
 
     def begin(self) -> None:
+        self._has_unswept_cleanups = not self._is_short()
         self._candidates.clear()
         for digest in [digest for digest, until in self._retry.items() if until <= self.ctx.now_ms]:
             del self._retry[digest]
@@ -128,7 +158,10 @@ class Eviction:
         ours = next((each for each in held if each.node == self.ctx.node and each.store == self.ctx.store), None)
         if ours is None:
             return
-        if not (self._is_time() or self.series.copies_needed(record)):
+        if self._is_short() or self.inbound.policy.was_cleaned_up(record):
+            self.deleted.reconcile(record)
+        makes_room = self._makes_room(record)
+        if not (makes_room or self._is_time() or self.series.copies_needed(record)):
             return
         policy, wanted = self.inbound.policy, self.inbound.policy.wants(record)
         if (wanted and not self.excess_bytes) or record.digest in self._retry or not self._may_evict(record.digest):
@@ -137,7 +170,7 @@ class Eviction:
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
         is_placed_here = any(sharer.origin == self.ctx.node or policy.is_target(sharer) for sharer in sharers)
         stays = wanted or not self._is_time() or is_placed_here
-        if (stays or self._is_recent(ours)) and not (self.excess_bytes or outgrown):
+        if (stays or self._is_recent(ours)) and not (self.excess_bytes or outgrown or makes_room):
             return
         stores = dict.fromkeys(holding.store for holding in held if self.members.is_alive(holding.node))
         if outgrown:
@@ -145,6 +178,14 @@ class Eviction:
         others = len(stores) - (self.ctx.store in stores)
         if others >= (1 if outgrown else self.ctx.min_copies(record)):
             self._candidates[record.digest] = Candidate(record, wanted, len(stores))
+
+    def _makes_room(self, record: Record) -> bool:
+        """Whether space is short, the user deleted this replica, and no other name needs its content here."""
+        policy = self.inbound.policy
+        if not (self._is_short() and policy.was_cleaned_up(record)):
+            return False
+        is_hidden = all(place.private for place in self.ctx.places(record.digest))
+        return is_hidden and not any(map(policy.wants, self.ctx.catalog.sharers(record.digest)))
 
     def add_own(self, record: Record) -> None:
         """Evict the origin's surplus copy of a durable version. The caller repeats this until the copy is gone."""
@@ -188,7 +229,8 @@ class Eviction:
     def _ours(self, record: Record) -> bool:
         kind, declarations = self.ctx.kind(record.name), self.inbound.policy.declarations
         kept = declarations.is_pinned(self.ctx.node, artifact_name(record.name))
-        kept = kept or (kind is not None and declarations.is_broadcast(record, kind, self.ctx.host.role))
+        is_broadcast = kind is not None and declarations.is_broadcast(record, kind, self.ctx.host.role)
+        kept = kept or (is_broadcast and not self.inbound.policy.was_cleaned_up(record))
         is_disposable = ROTATED_MARK in record.meta and (is_composite(record.name) or self.series.is_outgrown(record))
         return kept or (record.origin == self.ctx.node and not is_disposable)
 
@@ -223,6 +265,8 @@ class Eviction:
 
     def _needed(self, candidate: Candidate) -> bool:
         """Whether a replica must still be evicted: the disk may no longer be full since it was selected."""
+        if self._makes_room(candidate.record):
+            return True
         if self._is_time():
             return bool(self.excess_bytes) or not candidate.wanted
         return not candidate.wanted and self._is_outgrown(candidate.record.digest)
@@ -235,6 +279,10 @@ class Eviction:
             nodes = dict.fromkeys([*self._other_holders(digest), *(self._origins(digest) if outgrown else ())])
             asked = {node: None for node in nodes if self.members.connect(node)}
             spared = outgrown and len(asked) == len(nodes)
+            if len(asked) < len(nodes) and candidate.dials_left and self._makes_room(candidate.record):
+                candidate.dials_left -= 1
+                self._candidates[digest] = candidate
+                continue
             if outgrown and not (spared or self.excess_bytes):  # the others are being dialled
                 self._retry[digest] = self.ctx.now_ms + ASK_MS
                 continue
@@ -302,7 +350,8 @@ class Eviction:
 
     def _postpone(self, digest: Digest) -> None:
         asking = self._asking.pop(digest)
-        self._retry[digest] = self.ctx.now_ms + (ASK_MS if asking.is_own else RETRY_MS)
+        is_urgent = asking.is_own or self._makes_room(asking.record)
+        self._retry[digest] = self.ctx.now_ms + (ASK_MS if is_urgent else RETRY_MS)
 
     # --- evicting ---
 
@@ -315,6 +364,8 @@ class Eviction:
             return
         if not (self.members.policies_agree() and self._may_evict(record.digest)):
             return
+        if not self.excess_bytes and self.inbound.policy.wants(record):
+            return  # it was asked for again while the holders answered
 
         def report() -> None:
             self.ctx.report("info", "copy_given_up", f"evicted {record.name}: enough other nodes confirmed it")

@@ -97,6 +97,8 @@ class Sweep:
         if self._catching_up and not catching_up:
             self.hurry(self.ctx.now_ms)
         self._catching_up = catching_up
+        if not self._running and self.eviction.needs_sweep():
+            self.hurry(self.ctx.now_ms)
         if self._new_records >= BURST_RECORDS or len(self.backlog.open) + len(self.inbound.arriving) >= PAGE:
             self._calm_ms = self.ctx.now_ms + BURST_GAP_MS
         self._new_records = 0

@@ -17,6 +17,7 @@ from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, beside_path, is_composite, is_hidden, publication_path, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
+from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import is_root_peers_file
@@ -39,10 +40,16 @@ class Policy:
         self.declarations = declarations
         self.series = Series(ctx, backlog, declarations)
         self.retirements = Retirements(ctx)
+        self.cleanups = Cleanups(ctx)
 
     def boot(self) -> None:
         """Load the pins and broadcasts. Also called after a failed commit, which may have invalidated them."""
         self.declarations.boot()
+        self.cleanups.boot()
+
+    def was_cleaned_up(self, record: Record) -> bool:
+        """Whether the user deleted our replica of this version or snapshot, or that of a later one."""
+        return self.cleanups.covers(record)
 
     def enough(self, record: Record) -> bool:
         """Whether a version that was durable still has the copies that it needs."""
@@ -101,6 +108,8 @@ class Policy:
         role = self.ctx.host.role
         if self.declarations.is_pinned(self.ctx.node, artifact_name(record.name)) or self.replaces_file(record):
             return True
+        if self.was_cleaned_up(record):
+            return False
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
         return not (record.conflict_of or self.series.copies_needed(record))  # readers have newer versions
@@ -144,10 +153,10 @@ class Policy:
     def paths(self, record: Record) -> list[str]:
         """Return a version's possible paths, best first: that of its name, then one below `peers/`.
 
-        A superseded version has none.
+        A superseded version has none, and neither has one whose replica the user deleted.
         """
         wished = self.wished_path(record)
-        if wished is None:
+        if wished is None or self.was_cleaned_up(record):
             return []
         others = record.origin != self.ctx.node and is_hidden(wished)  # programs may read dotfiles unasked
         return [path for path in (None if others else wished, beside_path(record.name)) if path]

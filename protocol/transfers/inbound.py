@@ -510,6 +510,10 @@ class Inbound:
 
     # --- maintenance ---
 
+    def ask_again(self) -> None:
+        """Repeat the upload requests, because we may have refused their offers while the disk was full."""
+        self._asked.clear()
+
     def stop_barred(self) -> None:
         """Abort incoming transfers of kinds that this node may no longer store, except for a user's `get`."""
         for digest in [d for d, wanted in self.wanted.items() if not self.policy.receives(wanted.record.kind)]:

@@ -179,6 +179,8 @@ class Publications:
         items = tuple(map(self.policy.publication, records, wished))
         if not received:
             items = tuple(replace(item, spare=True) if self._is_spare(item.record) else item for item in items)
+        has_ended = self.policy.cleanups.has_ended_for
+        items = tuple(replace(item, returns=True) if has_ended(item.record) else item for item in items)
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
 
@@ -227,7 +229,7 @@ class Publications:
         taken = [path for path in paths if any(place.path == path for place in places)]
         if taken[:1] == paths[:1]:
             return False
-        if was_rescued(paths, places):
+        if was_rescued(paths, places) and not self.policy.cleanups.has_ended_for(record):
             return False
         path = self.policy.publication(record, paths).path
         return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))
@@ -390,11 +392,14 @@ class Publications:
         self.ctx.commit(Batch(rows, forget_places=tuple(place.path for place in places)), done)
 
     def _clear_beside(self, items: tuple[Publication, ...], event: Published) -> None:
-        """Delete the fallback copies below `peers/` of versions that are now stored at their preferred path."""
+        """Delete the copies below `peers/` or `.spore/removed/` of versions that are now at their preferred path."""
         named = {(record.key, place.path) for record, place in event.done}
         paths = [(item, item.beside) for item in items if item.beside and (item.record.key, item.path) in named]
         found = [(self.ctx.place(beside), item.record.digest) for item, beside in paths]
         twice = tuple(place for place, digest in found if place is not None and place.digest == digest)
+        for item in items:
+            if item.returns and item.path and (item.record.key, item.path) in named:
+                twice += tuple(p for p in self.ctx.places(item.record.digest) if was_rescued([item.path], [p]))
         if twice:
             self.forget(twice, lambda: self.deletions.unlink_spare(twice))
 

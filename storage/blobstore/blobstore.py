@@ -422,6 +422,7 @@ class BlobStore:
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
         """Durably move verified content to its final paths, never replacing a user's file. Return the results."""
+        self.revalidator.links.allow_returning(items)
         outcome = self._publisher.publish([item for item in items if not is_folder(item.record.name)])
         for item in items:
             if is_folder(item.record.name):

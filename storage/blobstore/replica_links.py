@@ -13,10 +13,12 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from protocol.effects import Publication
 from protocol.names import OWN_FOLDER, REMOVED_FOLDER, is_folder_path, path_key, rescued_path
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, Place, Record
 from storage.archive.layout import Layout
@@ -109,6 +111,12 @@ class ReplicaLinks:
     def allow(self, path: str, digest: Digest) -> None:
         """Let a deleted replica be published at its path again."""
         self.discard(Path(self._marker(path, digest)))
+
+    def allow_returning(self, items: Iterable[Publication]) -> None:
+        """Remove the markers of the replicas that the core brings back."""
+        for item in items:
+            if item.returns and item.path is not None:
+                self.allow(item.path, item.record.digest)
 
     def rescue(self, place: Place, trees: Trees) -> Place | None:
         """Durably recover a deleted or replaced replica from its hard link. Return its new location, or None.

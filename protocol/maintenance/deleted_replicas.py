@@ -1,0 +1,115 @@
+"""Follows a user's clean-up of replicas: records each deletion, and ends it when the file is asked for again.
+
+The role no longer wants a deleted replica. The node keeps the content privately, and counts as its holder, until
+`eviction` has the other holders' confirmations. This module deletes no data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from protocol.clock import age_ms
+from protocol.composites import Position, artifact_name, is_index, needs_of, position_of
+from protocol.replication.acceptance import Acceptance
+from protocol.replication.cleanups import NOTHING
+from protocol.replication.removals import standing
+from protocol.replication.user_files import was_rescued
+from protocol.streams.view import StreamView
+from protocol.transfers.inbound import Inbound
+from protocol.values import Hlc, Place, Record
+
+KEPT_MS_MIN = 24 * 3600 * 1000  # a program that deletes every version of a name then causes no tombstones
+
+
+class DeletedReplicas:
+    """Writes our store's clean-up records, and fetches what a clean-up no longer covers."""
+
+    def __init__(self, streams: StreamView, inbound: Inbound, acceptance: Acceptance) -> None:
+        self.ctx = streams.ctx
+        self.streams = streams
+        self.inbound = inbound
+        self.acceptance = acceptance
+        self.policy = inbound.policy
+        self.cleanups = inbound.policy.cleanups
+
+    def note(self, name: str, hlc: Hlc) -> None:
+        """Record that the user deleted the replica of a version or a snapshot."""
+        if self.ctx.scope is None and hlc > self.cleanups.through(name):
+            self._declare(name, hlc)
+
+    def on_vacated(self, place: Place) -> None:
+        """Record the deletion of a file if it was a replica. spore retracts a copy before it deletes one itself."""
+        if not (place.published and self.ctx.holds(place.digest)):
+            return
+        for record in self.ctx.catalog.sharers(place.digest):
+            if place.path in self.policy.paths(record):
+                self.note(record.name, record.hlc)
+
+    def reconcile(self, record: Record) -> None:
+        """Before an eviction, record a deletion that no event reported, or that the user has moved the file back."""
+        if self.cleanups.covers(record):
+            visible = [place.path for place in self.ctx.places(record.digest) if not place.private]
+            if visible and self.policy.wished_path(record) in visible:
+                self._declare(record.name, NOTHING)
+        elif self._is_unrecorded(record):
+            self.note(record.name, record.hlc)
+
+    def _is_unrecorded(self, record: Record) -> bool:
+        """Whether a replica was deleted under an older release, or just before a crash."""
+        places = self.ctx.places(record.digest)
+        if not all(place.private for place in places) or self.cleanups.record_of(record.name):
+            return False
+        return bool(places) and was_rescued(self.policy.paths(record), places)
+
+    def bring_back(self, records: Iterable[Record]) -> None:
+        """End the clean-ups of the artifacts that a user has asked for."""
+        for record in records:
+            if self.cleanups.covers(record) or self._is_unrecorded(record):
+                self._declare(artifact_name(record.name), NOTHING)
+
+    def on_declared(self, name: str, declaration: Record) -> None:
+        """End a clean-up because of a later pin or broadcast."""
+        cleanup = self.cleanups.record_of(name)
+        if ("pinned", 0) in declaration.meta or (cleanup is not None and cleanup.hlc > declaration.hlc):
+            return
+        self.bring_back(self._states(name))
+
+    def on_record(self, record: Record) -> None:
+        """Fetch the older parts of a new snapshot, or deliver an artifact whose clean-up has ended."""
+        if name := self.cleanups.name_in(record):
+            self.cleanups.exist = True
+            if not self.cleanups.through(name):
+                self._deliver(name)
+        elif is_index(record.name) and self.cleanups.through(artifact_name(record.name)):
+            self.cleanups.forget_snapshots()
+            self._fetch_snapshot(record)
+
+    def _deliver(self, name: str) -> None:
+        for version in standing(self.ctx.versions(name))[:1]:
+            self.inbound.publications.name_held(version)
+            self.inbound.consider(version, waited=True)
+        for index in self.streams.snapshots(name)[:1]:
+            self._fetch_snapshot(index)
+
+    def _fetch_snapshot(self, index: Record) -> None:
+        stream = artifact_name(index.name)
+        epoch = position_of(index.name).epoch
+        needed = (self.streams.at(stream, Position(epoch, number)) for number in needs_of(index) or ())
+        for record in (*filter(None, needed), index):  # the records of its newest parts may come later
+            if not self.ctx.holds(record.digest):
+                self.inbound.consider(record, waited=True)
+
+    def on_swept(self, record: Record) -> None:
+        """Delete a clean-up record once every version and snapshot that it covered is gone."""
+        name = self.cleanups.name_in(record)
+        if not name or age_ms(record.hlc, self.ctx.now_ms) < KEPT_MS_MIN or not self.streams.is_up_to_date():
+            return
+        if record == self.cleanups.record_of(name) and not any(map(self.cleanups.covers, self._states(name))):
+            self.acceptance.delete(0, record)
+
+    def _states(self, name: str) -> list[Record]:
+        return [*standing(self.ctx.versions(name)), *self.cleanups.indexes(name)]
+
+    def _declare(self, name: str, through: Hlc) -> None:
+        self.cleanups.exist = True
+        self.acceptance.declare(self.cleanups.declaration(name, through))

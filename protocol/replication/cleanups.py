@@ -1,0 +1,77 @@
+"""Remembers which replicas a user has deleted from our root. `maintenance.deleted_replicas` writes these records.
+
+    spore/cleaned/STORE/KEY   meta name, through: the user deleted the replica of the version or snapshot with the
+                              timestamp `through`. With 0, a user has asked for the file again.
+
+The record belongs to the store, so it applies to all nodes on a shared root and not to a new machine with an old name.
+"""
+
+from __future__ import annotations
+
+from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, is_index
+from protocol.context import Context
+from protocol.events import Declare
+from protocol.names import INDEX_KIND, RESERVED_KIND, called, is_composite, path_key
+from protocol.values import Hlc, Record, number_in, text_in
+
+NAME, THROUGH = "name", "through"
+NOTHING: Hlc = 0  # below the timestamp of every version
+
+
+class Cleanups:
+    """Reads our store's clean-up records, including those that are being committed."""
+
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
+        self.exist = False  # most stores have none, and then need no lookups
+        self._folder = f"{RESERVED_KIND}/cleaned/{ctx.store.hex()}"
+        self._newest: dict[str, Hlc] = {}  # by stream, so that each of its parts need not list its snapshots
+
+    def boot(self) -> None:
+        self.exist |= bool(self.ctx.catalog.below(self._folder, 1))
+
+    def forget_snapshots(self) -> None:
+        """Empty the cache, because a snapshot may have been added or dropped."""
+        self._newest.clear()
+
+    def declaration(self, name: str, through: Hlc) -> Declare:
+        return Declare(0, self._record_name(name), ((NAME, name), (THROUGH, through)))
+
+    def name_in(self, record: Record) -> str:
+        """Return the artifact that one of our store's clean-up records is about, or "" for any other record."""
+        return text_in(record.meta, NAME) if record.name.startswith(self._folder) else ""
+
+    def record_of(self, name: str) -> Record | None:
+        return self.ctx.current(self._record_name(name)) if self.exist else None
+
+    def through(self, name: str) -> Hlc:
+        """Return the timestamp of the last version or snapshot whose replica the user deleted."""
+        cleanup = self.record_of(name)
+        if cleanup is None:
+            return NOTHING
+        return number_in(cleanup.meta, THROUGH) or NOTHING
+
+    def covers(self, record: Record) -> bool:
+        """Whether the user deleted the replica of this or a later state. A newer snapshot may need any older part."""
+        if not self.exist:
+            return False
+        name = artifact_name(record.name)
+        through = self.through(name)
+        if record.hlc > through:
+            return False
+        if is_index(record.name) or not is_composite(record.name):
+            return True
+        if name not in self._newest:
+            self._newest[name] = max((index.hlc for index in self.indexes(name)), default=NOTHING)
+        return self._newest[name] <= through
+
+    def has_ended_for(self, record: Record) -> bool:
+        """Whether a version may return to a path that its user emptied, because it is newer or was asked for."""
+        return self.record_of(record.name) is not None and not self.covers(record)
+
+    def indexes(self, stream: str) -> list[Record]:
+        below = self.ctx.catalog.below(f"{INDEX_KIND}/{stream}", EPOCH_RECORDS_MAX)
+        return [index for index in below if called(index.name) == stream]
+
+    def _record_name(self, name: str) -> str:
+        return f"{self._folder}/{path_key(name)}"
