@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any
 
-_FOLLOWING = ("hash", "joined", "places", "routings", "min_copies_stated")  # fields that are not hashed
+_FOLLOWING = ("hash", "joined", "places", "routings", "min_copies_stated", "replica_folders")  # these are not hashed
 _LATER_OF_KINDS: Mapping[str, object] = {
     "handover": False,
     "folders": (),

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Literal
 
 from protocol.config_hash import policy_hash
-from protocol.names import kind_in
+from protocol.names import PEERS_FOLDER, beside_path, is_hidden, kind_in, publication_path
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -320,8 +320,11 @@ class Fleet:
     hash: str = field(init=False, compare=False, default="")
     places: tuple[tuple[str, str], ...] = field(init=False, compare=False, default=())  # (host, domain), for the rings
     routings: dict[str, Routing] = field(init=False, compare=False, repr=False, default_factory=dict)  # cache, by host
+    replica_folders: tuple[str, ...] = field(init=False, compare=False, default=())  # each `replicas`, ending in "/"
 
     def __post_init__(self) -> None:
+        folders = {f"{kind.replicas}/" for kind in self.kinds if kind.replicas}
+        object.__setattr__(self, "replica_folders", tuple(sorted(folders)))
         object.__setattr__(self, "hash", policy_hash(asdict(self)))
         object.__setattr__(self, "places", tuple((node, self.domain(node)) for node in sorted(self.hosts)))
 
@@ -409,8 +412,34 @@ class Fleet:
             for path in paths:
                 found = next((kind for kind in self.kinds if matches(kind, path)), None)
                 if found is not None:
-                    return found
+                    return None if self.in_replicas_folder(paths[0]) else found
         return None
+
+    def in_replicas_folder(self, path: str) -> bool:
+        """Whether a path is below a kind's `replicas` directory, where spore sets a changed file aside."""
+        return path.startswith(self.replica_folders)
+
+    def is_for_replicas(self, path: str) -> bool:
+        """Whether a path is below `peers/` or a kind's `replicas` directory, where no node ingests files."""
+        return path.startswith((f"{PEERS_FOLDER}/", *self.replica_folders))
+
+    def path_of(self, name: str, origin: str, node: str) -> str:
+        """Return the path in a node's root that a name maps to. Raises InvalidNameError if it is not `publishable`."""
+        kind = self.kind_of(name) or BUILT_IN_KINDS[FILE_KIND]
+        return publication_path(name, origin, node, kind.namespace == "node", kind.replicas)
+
+    def possible_paths(self, name: str, origin: str, node: str, path: str) -> list[str]:
+        """Return the paths where a node may write the file of a name that maps to `path`, best first.
+
+        A replica in its kind's `replicas` directory has no fallback below `peers/`. No other file is written there.
+        """
+        is_allowed = origin == node or not is_hidden(path)  # programs may read dotfiles unasked
+        if is_allowed and self.in_replicas_folder(f"{path}/"):
+            kind = self.kind_of(name)
+            if kind is not None and kind.replicas and origin != node:
+                return [path]
+            is_allowed = False
+        return [each for each in (path if is_allowed else None, beside_path(name)) if each]
 
     def kind_of_end(self, path: str) -> Kind | None:
         """Return the kind that matches the end of an absolute path: `/mnt/run7/models/best.pth` is a model."""

@@ -10,6 +10,7 @@ import re
 import unicodedata
 from functools import lru_cache
 from hashlib import blake2b
+from posixpath import splitext
 
 from protocol.errors import Code, SporeError
 
@@ -35,6 +36,7 @@ PART_KIND, INDEX_KIND = "spore-part", "spore-index"  # likewise, for the records
 COMPOSITE_NAME = re.compile(rf"(?:{PART_KIND}|{INDEX_KIND})/([^/]+/.+)/[0-9a-f]{{16}}/[0-9a-f]{{8}}")
 OUTPUT_PREFIX = "spore-output-"  # followed by a host's number (see streams/output.py)
 OUTPUT_STREAM = re.compile(rf"watch/[^/]+/{OUTPUT_PREFIX}([0-9]{{1,6}})")
+_KEPT_STREAM = re.compile(r"(.+?)~[0-9]{8}T[0-9]{6}Z[^/]*")  # keeps the last snapshot of a database that was replaced
 # A fast path: a name that matches, and has at most `PART_BYTES_MAX` characters, breaks no rule below.
 _PLAIN = re.compile(r"[a-z][a-z0-9_-]{0,31}(?:/[A-Za-z0-9_][A-Za-z0-9_.+=-]*)+")
 
@@ -210,6 +212,19 @@ def name_apart(name: str, label: str) -> str:
     return f"{folder}{slash}{last}{suffix}"
 
 
+def plain_name(name: str, conflict_of: str) -> str:
+    """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`."""
+    if is_folder(name):
+        return name
+    whole = called(name)
+    kept = _KEPT_STREAM.fullmatch(whole) if is_composite(name) else None
+    original = kept[1] if kept else conflict_of
+    if not original or not whole.startswith(f"{original}~"):
+        return whole
+    stem, extension = splitext(original)
+    return f"{stem}{whole.removeprefix(original)}{extension}"
+
+
 def _cut(text: str, bytes_max: int) -> str:
     return text.encode()[:bytes_max].decode(errors="ignore")
 
@@ -226,18 +241,20 @@ def is_hidden(path: str) -> bool:
     return "/." in f"/{folder if file in INDEX_FILES else path}"
 
 
-def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> str:
+def publication_path(name: str, origin: str, own_node: str, per_node: bool, replicas: str | None = None) -> str:
     """Return the path below our root at which a record is published. A directory's path ends in "/".
 
-    Another node's file of a per-node kind goes to `peers/<origin>/<path>`, so that it neither collides with ours nor is
-    ingested as ours. Raises `InvalidNameError` if the name is not `publishable`.
+    Another node's file of a per-node kind goes to `<replicas>/<origin>/<path>`, so that it neither collides with ours
+    nor is ingested as ours. `peers` is the default, and also takes a path that would be too long below `replicas`.
+    Raises `InvalidNameError` if the name is not `publishable`.
     """
     check_publishable(name, origin, per_node)
     path = called(name).partition("/")[2]
     if per_node:
         path = path.partition("/")[2]
         if origin != own_node:
-            path = f"{PEERS_FOLDER}/{origin}/{path}"
+            fits = replicas and not _path_problem(f"{replicas}/{origin}/{path}")
+            path = f"{replicas if fits else PEERS_FOLDER}/{origin}/{path}"
     return check_path(path) + "/" * is_folder(name)
 
 

@@ -2,7 +2,7 @@
 
 `*`, `?`, `[a-z]` and `[!a-z]` match within one path component. `**` as a whole component matches zero or more
 directories. As in a shell, a leading dot must be matched explicitly, so `.git` and the temp files of rsync and editors
-are not ingested by accident. Dotfiles that checkpoints need are exempt. `.spore/` and `peers/` never match.
+are not ingested by accident. Dotfiles that checkpoints need are exempt. spore's directories never match.
 """
 
 from __future__ import annotations
@@ -34,7 +34,13 @@ class KindPatterns:
     files.
     """
 
-    def __init__(self, patterns: Mapping[str, Sequence[str]], usual: Mapping[str, Sequence[str]] = NO_GLOBS) -> None:
+    def __init__(
+        self,
+        patterns: Mapping[str, Sequence[str]],
+        usual: Mapping[str, Sequence[str]] = NO_GLOBS,
+        replica_folders: tuple[str, ...] = (),
+    ) -> None:
+        self._replica_folders = replica_folders
         self._patterns, self._usual_patterns = patterns, usual  # compiling is slow, so it waits for the first use
         for globs in (*patterns.values(), *usual.values()):
             _files_expression(globs)  # raises InvalidPatternError
@@ -54,13 +60,15 @@ class KindPatterns:
 
     def kind_of(self, path: str) -> str | None:
         """Return the kind of the file at this relative path, or None if it is not watched."""
-        if reserved(path):
+        if reserved(path, self._replica_folders):
             return None
         return _first(self._stated, path) or (None if _is_temp_file(path) else _first(self._usual, path))
 
     def may_hold(self, folder: str) -> bool:
         """Return whether a file below this relative directory ("" is the root) could match."""
-        return not reserved(folder) and bool(self._folders.fullmatch("/" + folder if folder else ""))
+        if reserved(folder, self._replica_folders):
+            return False
+        return bool(self._folders.fullmatch("/" + folder if folder else ""))
 
 
 def _compiled(patterns: Mapping[str, Sequence[str]], flags: re.RegexFlag) -> list[tuple[str, re.Pattern[str]]]:
@@ -77,9 +85,9 @@ def _first(files: Sequence[tuple[str, re.Pattern[str]]], path: str) -> str | Non
     return next((kind for kind, expression in files if expression.fullmatch(path)), None)
 
 
-def reserved(path: str) -> bool:
+def reserved(path: str, replica_folders: tuple[str, ...] = ()) -> bool:
     """Return whether a path is in spore's own directory or among the replicas of other nodes' files."""
-    return path.partition("/")[0] in (OWN_FOLDER, PEERS_FOLDER)
+    return path.partition("/")[0] in (OWN_FOLDER, PEERS_FOLDER) or f"{path}/".startswith(replica_folders)
 
 
 def sidecar_base(path: str) -> str | None:

@@ -77,6 +77,7 @@ class Count:
         self._stale_ns = 0  # directories that were counted before this are counted again
         self._checking_until = 0.0
         self.folders: dict[str, Folder] = {}  # from the last complete pass
+        self.replica_folders: tuple[str, ...] = ()
         self.complete = True  # False if the directory limit was reached
 
     def recount(self, until: float) -> None:
@@ -126,7 +127,7 @@ class Count:
     def count_unmatched(self, folder: Folder, entry: os.DirEntry[str]) -> None:
         """Count an entry that matches no kind."""
         path = f"{folder.path}/{entry.name}" if folder.path else entry.name
-        if folder.counted or reserved(path):
+        if folder.counted or reserved(path, self.replica_folders):
             return
         if entry.is_dir(follow_symlinks=False):
             folder.aside.append(path)

@@ -95,6 +95,10 @@ class Unprotected:
         looked_at = self._scans > 0 and self.count.complete and self._aside.complete
         return looked_at and len(self._blocked) < BLOCKED_MAX and not self._overflowed
 
+    def skip(self, replica_folders: tuple[str, ...]) -> None:
+        """Do not count the files in these directories. The verifier checks them, as it checks `peers/`."""
+        self.count.replica_folders = self._aside.replica_folders = replica_folders
+
     def looked_at(self, path: str, state: State | Gone | Refused) -> None:
         match state:
             case Refused():

@@ -111,9 +111,11 @@ class Watcher:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._root = os.path.realpath(root)
-        self._patterns = KindPatterns(patterns, usual)
+        replica_folders = matcher.replica_folders if matcher else ()
+        self._patterns = KindPatterns(patterns, usual, replica_folders)
         self._databases = KindPatterns(
-            *({kind: globs for kind, globs in some.items() if kind in snapshot_kinds} for some in (patterns, usual))
+            {kind: globs for kind, globs in patterns.items() if kind in snapshot_kinds},
+            {kind: globs for kind, globs in usual.items() if kind in snapshot_kinds},
         )
         self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
@@ -132,6 +134,7 @@ class Watcher:
         self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
         self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
+        self.unprotected.skip(replica_folders)
         self._watches = Watches(self._root, is_own_link)
         self._overwrites = overwrites
         if overwrites is not None:

@@ -15,7 +15,7 @@ from protocol.effects import Publication
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
-from protocol.names import PEERS_FOLDER, beside_path, is_composite, is_hidden, publication_path, publishable
+from protocol.names import PEERS_FOLDER, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues
@@ -158,8 +158,7 @@ class Policy:
         wished = self.wished_path(record)
         if wished is None or self.was_cleaned_up(record):
             return []
-        others = record.origin != self.ctx.node and is_hidden(wished)  # programs may read dotfiles unasked
-        return [path for path in (None if others else wished, beside_path(record.name)) if path]
+        return self.ctx.fleet.possible_paths(record.name, record.origin, self.ctx.node, wished)
 
     def wished_path(self, record: Record) -> str | None:
         """Return the path in the root that a version's name maps to, or None if it must not be written there."""
@@ -178,9 +177,7 @@ class Policy:
 
         Raises InvalidNameError if the name is not `publishable`.
         """
-        kind = self.ctx.kind(record.name)
-        is_per_node = kind is not None and kind.namespace == "node"
-        return publication_path(record.name, record.origin, self.ctx.node, is_per_node)
+        return self.ctx.fleet.path_of(plain_name(record.name, record.conflict_of), record.origin, self.ctx.node)
 
     def _may_take(self, path: str, record: Record) -> bool:
         """Whether a version may be written to `path`, displacing the file that the manifest lists there, if any."""

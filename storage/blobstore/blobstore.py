@@ -40,6 +40,7 @@ from storage.blobstore.removal import Removal
 from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Confidence, Revalidator
 from storage.blobstore.safe_paths import StatSignature, entry_status, place_of, same_file, signature_of
+from storage.blobstore.set_aside import move_to_trash
 from storage.blobstore.shared_root import SharedRoot
 from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.spooling import Stream
@@ -118,6 +119,7 @@ class BlobStore:
             self.trees, self._staging, space, self._lookups, self.open_blob, self._private
         )
         self.while_hashed: Callable[[str, int], AbstractContextManager[None]] = lambda relpath, size: nullcontext()
+        self.on_set_aside: Callable[[str, Path], None] = lambda relpath, entry: None
 
     # Reading
 
@@ -515,6 +517,13 @@ class BlobStore:
     ) -> tuple[str, ...]:
         """Durably remove unmodified files, moving `dropped` versions to the trash. Return why any file was kept."""
         return self._removal.unlink(places, dropped, borrowed)
+
+    def set_aside(self, relpath: str) -> None:
+        """Move a changed replica and its SQLite sidecars to the trash. If they cannot be kept, raise and leave them."""
+        with storage_errors(f"set aside the changed replica {relpath}"):
+            entry = move_to_trash(self.trees, self.trash, self.space, relpath)
+        if entry is not None:
+            self.on_set_aside(relpath, entry)
 
     def sweep(self, starting: bool = True, tidies_listings: bool = False) -> int:
         """Delete stale staging files and claims and, at startup, temp files. Return the bytes freed."""

@@ -315,6 +315,12 @@ class DiskSpace:
         with self._lock:
             self._usage_after_eviction((), 0)
 
+    def make_room_beside_trash(self, size_bytes: int) -> bool:
+        """Evict trash so that a file can stay there while it is rebuilt. Return whether the disk has room for both."""
+        with self._lock:
+            usage = self._usage_after_eviction([size_bytes], 0)
+            return usage is not None and not self._shortage(usage, TrashSize(size_bytes, 0), size_bytes, 0)[0]
+
     def _usage_after_eviction(self, coming: Sequence[int], own_bytes: int) -> DiskUsage | None:
         """Measure the disk, after evicting as much trash as these replicas and local bytes need."""
         if self.trash is None:

@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from protocol.collector.collector import Collector
-from protocol.collector.entries import MS_NS, VERSION_REASONS, TrashEntry, group_of, run_of
+from protocol.collector.entries import GROUP_DIGITS, MS_NS, RECORD_BYTES, VERSION_REASONS, TrashEntry, group_of, run_of
 from protocol.collector.entries import TrashReason as TrashReason  # noqa: PLC0414 - a part of this module's interface
 from protocol.collector.margins import DELETED_KEPT_MS
 from protocol.collector.snapshots import ManifestRows, Retired, TrashedSnapshot
 from protocol.errors import Code, SporeError
-from protocol.names import INDEX_KIND, called, is_composite
-from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Hlc, Record, State
+from protocol.names import INDEX_KIND, called, is_composite, path_key
+from protocol.values import DIGEST_BYTES, SNAPSHOT_MARK, SPACE_MARK, Digest, Hlc, Record, State
 from storage.archive.tree import read_tree, remove_tree
 from storage.blobstore.blobs import Blob, FileBlob, write_blob
 from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize
@@ -121,6 +121,7 @@ class Trash:
         self._contents = self._collector.contents
         self.admission = self._collector.admission
         self._is_trainers_disk = False
+        self._limit_bytes = 0  # of the last collection
         self._names: dict[str, str] = {}  # caches the name of each group of versions for `erase`
         self._listed_mtime_ns: int | None = None
         self._listed_at = time.monotonic()
@@ -137,7 +138,7 @@ class Trash:
         The caller syncs the directory that contained `path`. Raises OtherFileSystemError.
         """
         try:
-            entry = self._entry(dropped, _disk_bytes(self._files, path))
+            entry = self._entry(dropped, disk_bytes_of(self._files, path))
             with self._adding(entry, dropped) as target:
                 if listing is not None:
                     with suppress(OSError):  # only needed on a file system that keeps no modes
@@ -164,6 +165,29 @@ class Trash:
                 return
         with suppress(OSError), self._adding(entry, dropped):
             pass
+
+    def could_keep(self, size_bytes: int) -> bool:
+        """Whether an entry of this size is within the limit for content that spore retires by itself."""
+        return size_bytes + RECORD_BYTES <= self._limit_bytes
+
+    @contextmanager
+    def adding_changed(self, relpath: str, size_bytes: int) -> Iterator[Path]:
+        """Yield the directory of a new entry for a changed replica. The collector treats it as a superseded version."""
+        group = path_key(relpath)[:GROUP_DIGITS]
+        entry = TrashEntry(self.clock_ns(), TrashReason.SUPERSEDED, False, size_bytes, group, os.urandom(DIGEST_BYTES))
+        target = self.folder / entry.id
+        with self._lock, self.protected(entry.digest):
+            self._create_folder()
+            self._files.mkdir(target)
+            try:
+                self._files.fsync_dir(self.folder)
+                yield target
+            finally:
+                if self._files.listdir(target):
+                    self._collector.add(entry)
+                    self.collect(self._limit_bytes)  # older entries make room, while this one is protected
+                else:
+                    target.rmdir()
 
     def record(self, snapshots: Iterable[Retired]) -> None:
         """Durably record snapshots whose rows are about to be dropped. If that fails, their parts are still kept."""
@@ -253,6 +277,7 @@ class Trash:
     def collect(self, limit_bytes: int) -> None:
         """Delete the entries that are too old or exceed the limit. Call this every few seconds."""
         with self._lock:
+            self._limit_bytes = limit_bytes
             self.admission.no_room = TRAINER_DISK if self._is_trainers_disk else ""
             if not limit_bytes:
                 self.admission.no_room = SWITCHED_OFF
@@ -426,9 +451,9 @@ def _whole_blocks(size_bytes: int) -> int:
     return -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
 
 
-def _disk_bytes(files: FileLayer, path: Path) -> int:
+def disk_bytes_of(files: FileLayer, path: Path) -> int:
     """An upper estimate of the space that deleting a file or directory frees; never 0."""
-    if not path.is_dir():
+    if path.is_symlink() or not path.is_dir():
         return _whole_blocks(files.lstat(path).st_size) + BLOCK_BYTES
     return sum(_whole_blocks(entry.size) + BLOCK_BYTES for entry in read_tree(path).listing.entries) + 2 * BLOCK_BYTES
 

@@ -31,12 +31,14 @@ class CheckpointMatcher:
         usual: Mapping[str, Sequence[str]] = NO_GLOBS,
         mark_of: Callable[[str], int | None] = lambda path: None,
         files: Mapping[str, Sequence[str]] = NO_GLOBS,
+        replica_folders: tuple[str, ...] = (),
     ) -> None:
         """`mark_of` returns the hash of file stats recorded for a directory artifact, or None for any other path.
 
         `files` has the file globs of the kinds that users define. Checkpoints are recognized among those files.
         """
         self._root = root
+        self.replica_folders = replica_folders  # nothing below them is ingested
         self._stated, self._usual = KindPatterns(stated), KindPatterns(NO_GLOBS, usual)
         self._files, self._mark_of = KindPatterns(files), mark_of
         self._by_file: set[str] = set()  # one entry for each run directory with a live database or an open data file
@@ -45,6 +47,8 @@ class CheckpointMatcher:
 
     def may_hold(self, folder: str) -> bool:
         """Return whether this directory, or one below it, could be a checkpoint according to the configured globs."""
+        if reserved(folder, self.replica_folders):
+            return False
         patterns = (self._stated, self._usual, self._files)
         return any(known.may_hold(folder) or known.kind_of(folder) for known in patterns)
 
@@ -60,7 +64,8 @@ class CheckpointMatcher:
         """Return whether a directory is to be ingested as one artifact, and cache a positive result."""
         if folder in self.found:
             return True
-        kind = None if reserved(folder) else self._kind_at(folder)
+        has_replicas = any(each.startswith(f"{folder}/") for each in self.replica_folders)
+        kind = None if has_replicas or reserved(folder, self.replica_folders) else self._kind_at(folder)
         if kind is None:
             return False
         self.found[folder] = kind

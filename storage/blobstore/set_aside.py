@@ -1,0 +1,67 @@
+"""Moves a replica that a user has changed to the trash, so that spore can rebuild it at its path.
+
+The trash entry is a directory with the file and its SQLite sidecars. Each file's name gets a `~`, so that a program
+that globs the root does not find it. The entry has no record, because its content is no version of any artifact.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from protocol.names import PART_BYTES_MAX, SQLITE_SIDECARS
+from storage.blobstore.disk_space import DiskSpace
+from storage.blobstore.safe_paths import checked_parts, refuse_own, walk
+from storage.blobstore.trash import Trash, disk_bytes_of
+from storage.blobstore.trees import Trees
+from storage.errors import NoSpaceError
+from storage.files import FileLayer
+from storage.portable.walk import make_deletable
+
+
+def move_to_trash(trees: Trees, trash: Trash, space: DiskSpace, relpath: str) -> Path | None:
+    """Durably move a file or directory, and return its trash entry; None if nothing is there.
+
+    Raises OSError or StoreError, with the files in place, if the trash cannot keep them.
+    """
+    files = trees.files
+    refuse_own(relpath)
+    *parents, name = checked_parts(relpath.rstrip("/"))
+    folder = walk(files, trees.store.root, parents, make=True).path
+    possible = (folder / f"{name}{suffix}" for suffix in ("", *SQLITE_SIDECARS))
+    paths = list(filter(os.path.lexists, possible))
+    if not paths:
+        return None
+    size_bytes = sum(disk_bytes_of(files, path) for path in paths)
+    if not (trash.could_keep(size_bytes) and space.make_room_beside_trash(size_bytes)):
+        raise NoSpaceError(f"{relpath} was changed, and the trash has no room for it; move or delete it")
+    with trash.adding_changed(relpath, size_bytes) as entry:
+        _move_all(files, paths, entry)
+        trees.places.note_removal(relpath)
+        trees.places.drop(relpath)
+        _hide_from_globs(entry)
+        files.fsync_dir(entry)
+        files.fsync_dir(folder)
+    return entry
+
+
+def _move_all(files: FileLayer, paths: list[Path], target: Path) -> None:
+    """Move all paths or none, because a database is incomplete without its sidecars."""
+    for count, path in enumerate(paths):
+        try:
+            files.rename(path, target / path.name)
+        except OSError:
+            for moved in paths[:count]:
+                files.rename(target / moved.name, moved)
+            raise
+
+
+def _hide_from_globs(top: Path) -> None:
+    """Rename `a.db` to `a.db~` and `a.db-wal` to `a.db~-wal`, so that SQLite still opens them together."""
+    make_deletable(top)
+    for folder, _, names in os.walk(top):
+        for name in names:
+            stem = name.rpartition("-")[0] if name.endswith(SQLITE_SIDECARS) else name
+            hidden = f"{folder}/{stem}~{name.removeprefix(stem)}"
+            if len(os.fsencode(name)) < PART_BYTES_MAX and not os.path.lexists(hidden):
+                os.rename(f"{folder}/{name}", hidden)
