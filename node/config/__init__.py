@@ -17,6 +17,7 @@ import yaml
 from node.config.checks import build_fleet, few_issuers, routing_stated
 from node.config.errors import BadValueError, ConfigError, Findings, Path, Problem, shown
 from node.config.legacy import is_legacy, translated, written
+from node.config.legacy_loop import add_loop
 from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, M, SharedSettings, read_section, stated
 from node.config.storages import PRIVATE_ROLE
 from node.config.template import starter_text
@@ -118,11 +119,13 @@ def inspect_fleet(text: str | bytes, filename: str = HOSTS_FILE_NAME) -> Inspect
 
 
 def converted(text: str | bytes) -> str:
-    """Convert a legacy hosts file to spore's format. Any other text is returned unchanged."""
+    """Convert a valid legacy hosts file to a self-play fleet in spore's format. Other text is returned unchanged."""
     findings = Findings()
     tree = _read_tree(text, findings)
     if tree is not None and is_legacy(tree):
-        return written(translated(tree, findings))
+        legacy = translated(tree, findings)
+        add_loop(legacy, tree, build_fleet(legacy.tree, findings))
+        return written(legacy)
     return text.decode("utf-8-sig") if isinstance(text, bytes) else text
 
 

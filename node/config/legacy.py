@@ -40,23 +40,24 @@ class LegacyConfig:
     tree: Tree = field(default_factory=dict)
     left_out: dict[Path, object] = field(default_factory=dict)
     lines: dict[Path, int] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)  # sentences for the top of the converted file
 
 
 def is_legacy(tree: Mapping[str, object]) -> bool:
     """Return whether a file has any legacy-only setting."""
-    hosts = _section(tree.get("hosts")).values()
+    hosts = section_of(tree.get("hosts")).values()
     return (
         not TOP.isdisjoint(tree)
-        or not ROUTING.isdisjoint(_section(tree.get("sync_routing")))
-        or any(not HOST.isdisjoint(_section(entry)) for entry in hosts)
+        or not ROUTING.isdisjoint(section_of(tree.get("sync_routing")))
+        or any(not HOST.isdisjoint(section_of(entry)) for entry in hosts)
     )
 
 
 def translated(tree: Tree, findings: Findings) -> LegacyConfig:
     """Translate a legacy file, and record a warning that lists the omitted settings."""
     legacy = LegacyConfig(lines=dict(findings.lines))
-    hosts = _section(tree.get("hosts"))
-    gone = {name for name, entry in hosts.items() if str(_section(entry).get("status")).lower() in GONE}
+    hosts = section_of(tree.get("hosts"))
+    gone = {name for name, entry in hosts.items() if str(section_of(entry).get("status")).lower() in GONE}
     for key, value in tree.items():
         if key in FileSettings.model_fields:
             legacy.tree[key] = value
@@ -69,11 +70,11 @@ def translated(tree: Tree, findings: Findings) -> LegacyConfig:
     names = sorted({dotted((*path[:1], *path[-1:]) if len(path) > 1 else path) for path in legacy.left_out})
     message = "this file has the format of the system that spore replaces; equivalent settings are translated"
     hint = f" Left out: {', '.join(names)}." if names else ""
-    findings.warning((), message, f"`spore check --convert` converts it to spore's format.{hint}")
+    findings.warning((), message, f"`spore check --convert` converts it, and adds the self-play loop.{hint}")
     return legacy
 
 
-def _section(content: object) -> Mapping[str, object]:
+def section_of(content: object) -> Mapping[str, object]:
     return content if isinstance(content, dict) else {}
 
 
@@ -89,18 +90,18 @@ def _excluded(routing: Mapping[str, object], legacy: LegacyConfig) -> list[objec
     entries = _names(routing.get("excluded_hosts"))
     for number, entry in enumerate(entries):
         here = ("sync_routing", "excluded_hosts", number)
-        legacy.left_out |= {(*here, key): value for key, value in _section(entry).items() if key != "name"}
-    return [_section(entry).get("name", entry) for entry in entries]
+        legacy.left_out |= {(*here, key): value for key, value in section_of(entry).items() if key != "name"}
+    return [section_of(entry).get("name", entry) for entry in entries]
 
 
 def _routing(tree: Tree, gone: set[str], legacy: LegacyConfig) -> Tree:
     """Translate the legacy `sync_routing` and `auto_sync` sections to one, omitting `gone` hosts from exclusions."""
-    routing, automatic = _section(tree.get("sync_routing")), _section(tree.get("auto_sync"))
+    routing, automatic = section_of(tree.get("sync_routing")), section_of(tree.get("auto_sync"))
     found: Tree = {}
     excluded = [*_excluded(routing, legacy), *_names(automatic.get("exclude_hosts"))]
     if kept := [name for name in dict.fromkeys(map(str, excluded)) if name not in gone]:
         found["exclude_from_sync"] = kept
-    if limits := _section(automatic.get("host_bandwidth_overrides")):
+    if limits := section_of(automatic.get("host_bandwidth_overrides")):
         found["peer_limits"] = {pattern: f"{limit} MB/s" for pattern, limit in limits.items()}
     understood = {"excluded_hosts", "priority_hosts", "exclude_hosts", "host_bandwidth_overrides"}
     for section, content, renamed in (
@@ -125,7 +126,7 @@ def _storage(place: object, tree: Tree, here: Path, legacy: LegacyConfig) -> obj
         return place
     legacy.left_out |= {(*here, key): value for key, value in place.items() if key not in ExternalSettings.model_fields}
     found = {key: value for key, value in place.items() if key in ExternalSettings.model_fields}
-    ssh = _ssh(_section(_section(tree.get("hosts")).get(str(place.get("host")))))
+    ssh = _ssh(section_of(section_of(tree.get("hosts")).get(str(place.get("host")))))
     if "host" in ssh:
         found["host"] = ssh.pop("host")
         found |= {"ssh": ssh} if ssh and "ssh" not in found else {}
@@ -133,15 +134,15 @@ def _storage(place: object, tree: Tree, here: Path, legacy: LegacyConfig) -> obj
 
 
 def _hosts(tree: Tree, gone: set[str], legacy: LegacyConfig) -> Tree:
-    first = _names(_section(tree.get("sync_routing")).get("priority_hosts"))
+    first = _names(section_of(tree.get("sync_routing")).get("priority_hosts"))
     found: Tree = {}
-    for name, entry in _section(tree["hosts"]).items():
+    for name, entry in section_of(tree["hosts"]).items():
         if name in gone:
             legacy.left_out["hosts", name] = entry
         else:
             found[name] = _host(name, entry, legacy) if isinstance(entry, dict) else entry
             if name in first and isinstance(entry, dict):
-                found[name] = {"sync_priority": "high", **_section(found[name])}
+                found[name] = {"sync_priority": "high", **section_of(found[name])}
     return found
 
 
@@ -179,7 +180,7 @@ def _ssh(entry: Mapping[str, object]) -> Tree:
 
 def _common_folder(paths: object) -> str:
     """Return the common ancestor of a host's storage paths, which becomes its root."""
-    places = [str(path) for path in _section(paths).values()]
+    places = [str(path) for path in section_of(paths).values()]
     if not places or not all(path.startswith("/") for path in places):
         return ""
     common = os.path.commonpath(places if len(places) > 1 else [os.path.dirname(places[0])])
@@ -190,17 +191,19 @@ def written(legacy: LegacyConfig) -> str:
     """Render a translated file as YAML, with the omitted settings as comments."""
     lines = [
         "# Written by `spore check --convert`. Settings in comments have no counterpart here.",
+        *(f"# {note}" for note in legacy.notes),
         "",
         _line("cluster", legacy.tree.get("cluster", CLUSTER_DEFAULT)),
     ]
-    lines += ["", "sync_routing:", *_settings(_section(legacy.tree.get("sync_routing")), "  ")]
+    lines += ["", "sync_routing:", *_settings(section_of(legacy.tree.get("sync_routing")), "  ")]
     lines += [_comment(path[1:], value, "  ") for path, value in legacy.left_out.items() if path[0] == "sync_routing"]
     lines += [_comment(path, value, "  ") for path, value in legacy.left_out.items() if path[0] == "auto_sync"]
-    if kinds := _section(legacy.tree.get("kinds")):
-        lines += ["", "kinds:", *_settings(kinds, "  ")]
+    for section in ("kinds", "targets"):
+        if entries := section_of(legacy.tree.get(section)):
+            lines += ["", f"{section}:", *_settings(entries, "  ")]
     lines += ["", "hosts:  # mark two with `issuer: true`: they admit nodes and renew certificates"]
-    for name, entry in _section(legacy.tree.get("hosts")).items():
-        lines += [f"  {_flow(name)}:", *_settings(_section(entry), "    ")]
+    for name, entry in section_of(legacy.tree.get("hosts")).items():
+        lines += [f"  {_flow(name)}:", *_settings(section_of(entry), "    ")]
         own = {path[2:]: value for path, value in legacy.left_out.items() if path[:2] == ("hosts", name)}
         lines += [_comment(path, value, "    ") for path, value in own.items()]
     whole = {path: value for path, value in legacy.left_out.items() if path[0] == "hosts" and len(path) == 2}

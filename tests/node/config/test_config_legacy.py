@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,10 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from node.cli.app import spore
-from node.config import converted, inspect_fleet, parse_fleet
+from node.config import converted, inspect_fleet, load_fleet, parse_fleet
 from node.workflows import CLUSTER_DEFAULT
-from protocol.fleet import Bandwidth, ExternalStorage, Ssh
+from protocol.fleet import DEFAULT_KINDS, Bandwidth, ExternalStorage, Fleet, Ssh
+from tests.support.paths import ROOT
 
 FORMER = """\
 sync_routing:
@@ -34,6 +36,12 @@ hosts:
   trainer: {ssh_host: root@192.0.2.7, tailscale_ip: 100.64.0.7, role: nn_training, issuer: true}
   old-pod: {ssh_host: 192.0.2.9, status: retired}
 """
+
+
+def without_loop(fleet: Fleet) -> Fleet:
+    """Blank the settings that a conversion adds."""
+    hosts = {n: replace(host, role="", root=None, ephemeral=False, ephemeral_by="") for n, host in fleet.hosts.items()}
+    return replace(fleet, kinds=(), hosts=hosts)
 
 
 def test_equivalent_settings_are_translated_and_the_rest_are_listed() -> None:
@@ -88,7 +96,8 @@ def test_conversion_writes_a_comment_for_each_omitted_setting(tmp_path: Path) ->
     done = CliRunner().invoke(spore, ["check", "--convert", str(tmp_path / "old.yaml")])
     assert done.exit_code == 0
     found = inspect_fleet(done.stdout)
-    assert (found.fleet, found.warnings) == (inspect_fleet(FORMER).fleet, ())
+    assert found.warnings == ()
+    assert without_loop(parse_fleet(done.stdout)) == without_loop(parse_fleet(FORMER))
     for comment in (
         "    # cpus: 14\n",
         "  # auto_sync.min_games_to_sync: 10\n",
@@ -99,6 +108,49 @@ def test_conversion_writes_a_comment_for_each_omitted_setting(tmp_path: Path) ->
     assert converted(done.stdout) == done.stdout
 
 
+def test_conversion_adds_the_kinds_of_the_example() -> None:
+    assert parse_fleet(converted(FORMER)).kinds[:4] == load_fleet(ROOT / "distributed_hosts.yaml").kinds[:4]
+
+
+@pytest.mark.parametrize(
+    ("name", "entry", "role", "root", "ephemeral"),
+    [
+        ("x", "role: big_training_box, ringrift_path: /w/ai", "training", "/w/ai", False),
+        ("x", "role: gpu_selfplay, training_enabled: true, ringrift_path: ~/ai", "training", "~/ai", False),
+        ("x", "role: training, training_enabled: false, root: /r, ringrift_path: /w", "selfplay", "/r", False),
+        ("x", "role: training, training_enabled: false, selfplay_enabled: false", "worker", None, False),
+        ("x", "role: cpu_selfplay, is_ephemeral: true", "selfplay", "~/ringrift/ai-service", True),
+        ("runpod-1", "ringrift_path: /w", "selfplay", "/w", True),
+        ("runpod-1", "ringrift_path: /w, is_ephemeral: false", "selfplay", "/w", False),
+        ("runpod-1", "ringrift_path: /w, issuer: true", "selfplay", "/w", False),
+        ("x", "role: coordinator, ringrift_path: /w, storage_paths: {games: /d/g}", "coordinator", "/d", False),
+        ("x", "role: proxy, ringrift_path: null", "proxy", None, False),
+    ],
+)
+def test_conversion_gives_each_host_its_part(
+    name: str, entry: str, role: str, root: str | None, ephemeral: bool
+) -> None:
+    host = parse_fleet(converted(f"{FORMER}  {name}: {{{entry}}}\n")).host(name)
+    assert (host.role, host.root, host.ephemeral, host.excluded) == (role, root, ephemeral, role == "proxy")
+
+
+def test_an_agent_that_reads_a_legacy_file_keeps_its_root_and_kinds() -> None:
+    fleet = parse_fleet(FORMER + "  x: {ringrift_path: /w, is_ephemeral: true}\n")
+    assert (fleet.host("x").root, fleet.host("x").ephemeral, fleet.kinds) == (None, False, DEFAULT_KINDS)
+
+
+def test_conversion_keeps_stated_kinds_with_their_roles_and_targets() -> None:
+    text = FORMER + "kinds: {npz: {roles: [nn_training], send_to: [nas]}}\ntargets: {nas: {node: lab}}\n"
+    fleet = parse_fleet(converted(text))
+    assert (fleet.kinds, fleet.host("trainer").role) == (parse_fleet(text).kinds, "nn_training")
+
+
+def test_without_a_trainer_every_host_may_publish() -> None:
+    text = converted(FORMER.replace("[lab]", "[trainer]"))
+    assert "# trainer is excluded from sync" in text
+    assert not any(kind.publishers or kind.roles for kind in parse_fleet(text).kinds)
+
+
 def test_a_file_without_a_cluster_name_reports_the_default() -> None:
     found = inspect_fleet("hosts: {a: {address: 10.0.0.1}}")
     assert found.fleet == parse_fleet(f"cluster: {CLUSTER_DEFAULT}\nhosts: {{a: {{address: 10.0.0.1}}}}")
@@ -107,8 +159,9 @@ def test_a_file_without_a_cluster_name_reports_the_default() -> None:
 
 WORDS = st.sampled_from(
     ["a", "b", "7", "no", "null", "~", "x y", "1:30", "it's \"", "\\", "ü", "\x7f", "\n", "10.0.0.1", "::1"]
-)
+) | st.sampled_from(["true", "false", "gpu_training"])
 KEYS = ["ssh_host", "ssh_port", "ssh_user", "ssh_key", "tailscale_ip", "status", "role", "storage_paths", "gpu", "a: b"]
+KEYS += ["ringrift_path", "is_ephemeral", "training_enabled", "selfplay_enabled", "skip_sync_receive"]
 SECTION_KEYS = [
     "replication_target", "excluded_hosts", "priority_hosts", "allowed_external_storage", "host_bandwidth_overrides",
     "exclude_hosts", "interval_seconds", "host", "path", "#",
@@ -133,12 +186,11 @@ FILES = st.fixed_dictionaries(
 @seed(23)
 @settings(max_examples=150)
 @given(FILES)
-def test_conversion_preserves_the_meaning_of_any_legacy_file(content: dict[str, object]) -> None:
+def test_conversion_only_adds_the_loop_to_any_legacy_file(content: dict[str, object]) -> None:
     text = json.dumps(content, ensure_ascii=False).replace("\x7f", "\\x7f")
     before = inspect_fleet(text)
     if before.fleet is not None:
-        after = inspect_fleet(converted(text))
-        assert after.fleet == before.fleet, after.errors
+        assert without_loop(parse_fleet(converted(text))) == without_loop(before.fleet)
 
 
 @pytest.mark.parametrize("key", ["ssh_hst", "excluded"])
