@@ -14,7 +14,7 @@ import pytest
 from node.config import load_fleet
 from node.demo.game import SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet
-from simulations.compat.released import COMMIT
+from simulations.compat.released import COMMIT, sources
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -251,7 +251,7 @@ HOSTS_FILES = {
 def test_an_unchanged_hosts_file_has_the_same_config_hash_in_both_versions(released_code: Path, tmp_path: Path) -> None:
     """Nodes with different config hashes evict nothing, so a half-upgraded cluster would fill its disks."""
     files = [tmp_path / "released-example.yaml"]
-    files[0].write_text((ROOT / "distributed_hosts.yaml").read_text().replace(", keep_wal: true", ""))
+    files[0].write_bytes(sources(COMMIT, "distributed_hosts.yaml")["distributed_hosts.yaml"])
     for name, content in HOSTS_FILES.items():
         files.append(tmp_path / f"{name}.yaml")
         files[-1].write_text(json.dumps(content))  # JSON is valid YAML

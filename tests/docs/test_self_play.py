@@ -1,0 +1,121 @@
+"""Runs the commands and the Python code of docs/guides/self-play.md on real agents with the example's kinds."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import yaml
+
+from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from tests.docs.pages import read
+from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.processes
+GUIDE = read("guides/self-play.md")
+SECTIONS = dict(section.split("\n", 1) for section in GUIDE.split("\n## ")[1:])
+COMMAND = re.compile(r"^([\w-]+)\$ (.*)\n((?:[^$`\n]+\n)*)", re.MULTILINE)
+HOSTS = {"trainer-1": {"role": "training"}, "trainer-2": {"role": "training"}, "player": {"role": "selfplay"}}
+
+
+class Shells:
+    """A shell in the root of each host. The rental's home is `home`."""
+
+    def __init__(self, fleet: LocalFleet, home: Path) -> None:
+        self.fleet = fleet
+        self.home = home
+        self.roots = {name: node.root for name, node in fleet.nodes.items()} | {"spot-7": home / "project"}
+        self.roots["spot-7"].mkdir()
+        self.unused = {heading for heading, text in SECTIONS.items() if COMMAND.search(text)}
+
+    def run(self, host: str, command: str) -> str:
+        env = {name: value for name, value in os.environ.items() if not name.startswith(FOREIGN)}
+        env |= {"HOME": str(self.home), "PATH": f"{Path(sys.executable).parent}:{env['PATH']}", **self.fleet.env}
+        if host in self.fleet.nodes:
+            env["SPORE_DIR"] = str(self.fleet.nodes[host].folder)
+        else:
+            env["SPORE_LISTEN"] = "127.0.0.1:0"
+        done = subprocess.run(
+            ["bash", "-c", command], cwd=self.roots[host], env=env, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, (command, done.stdout, done.stderr)
+        return done.stdout
+
+    def follow(self, heading: str, on: str = "") -> None:
+        """Run a section's commands, and check the output that it shows. TOKEN is the previous command's output."""
+        printed = ""
+        for host, command, shown in COMMAND.findall(SECTIONS[heading]):
+            printed = self.run(on or host, command.replace("TOKEN", printed.strip()))
+            assert shown in printed
+        self.unused.discard(heading)
+
+
+def guide_function(name: str):
+    defined: dict = {}
+    (code,) = (code for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if f"def {name}(" in code)
+    exec(code, defined)
+    return defined[name]
+
+
+def check_games(shells: Shells) -> None:
+    read_games = guide_function("read_games")
+    for player in ("player", "spot-7"):
+        folder = shells.roots[player] / "data/games"
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "games.jsonl").write_text("{}\n")
+        with closing(sqlite3.connect(folder / "selfplay.db")) as database:
+            database.executescript(f"CREATE TABLE games AS SELECT '{player}' AS id, 'e4' AS moves")
+
+    def has_games(trainer: str) -> bool:
+        root = shells.roots[trainer]
+        has_log = (root / "data/games/synced/spot-7/data/games/games.jsonl").exists()
+        return has_log and read_games(root) == {"player": "e4", "spot-7": "e4"}
+
+    shells.fleet.until(lambda: has_games("trainer-1") and has_games("trainer-2"), "the games arrive", GENEROUS_SECONDS)
+
+
+def check_promotion(shells: Shells, trainer: str) -> None:
+    read_model = guide_function("read_model")
+    model = b"weights" + os.urandom(100_000)
+    (shells.roots[trainer] / "candidate.pth").write_bytes(model)
+    shells.follow("Promote a model", on=trainer)
+    paths = [root / "models/best.pth" for root in shells.roots.values()]
+    shells.fleet.until(lambda: all(read_model(path) == model for path in paths), "the model arrives", GENEROUS_SECONDS)
+
+
+def test_the_guide_gives_a_working_loop(tmp_path: Path) -> None:
+    example = ROOT / "distributed_hosts.yaml"
+    kinds = yaml.safe_load(example.read_text())["kinds"]
+    env = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    with running(HOSTS, {"kinds": kinds}, env=env) as fleet:
+        shells = Shells(fleet, tmp_path)
+        shutil.copy(example, shells.roots["trainer-1"])
+        shells.follow("Describe the fleet")
+        try:
+            shells.follow("Add rented players")
+            check_games(shells)
+            for trainer in ("trainer-1", "trainer-2", "trainer-1"):
+                check_promotion(shells, trainer)
+            shells.follow("See what is undelivered")
+            shells.follow("Clean up")
+            read_games = guide_function("read_games")
+            fleet.until(lambda: list(read_games(shells.roots["trainer-2"])) == ["player"], "the copies are deleted")
+        finally:
+            shells.run("spot-7", "spore stop --now || true")
+    assert not shells.unused
+
+
+def test_a_model_is_not_loaded_without_its_own_checksum(tmp_path: Path) -> None:
+    read_model = guide_function("read_model")
+    (tmp_path / "best.pth").write_bytes(b"old")
+    assert read_model(tmp_path / "best.pth") is None
+    (tmp_path / "best.pth.sha256").write_text("0" * 64)
+    assert read_model(tmp_path / "best.pth") is None
