@@ -43,6 +43,7 @@ from node.dbsearch.queries import answer
 from node.directories.service import Directories
 from node.enrollment.enrollment import Enrollment
 from node.enrollment.membership import membership_in
+from node.enrollment.token_role import stored_role
 from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
 from node.ingest.sqlite.snapshot import quick_check
@@ -102,7 +103,8 @@ class Agent(AgentContext):
         self._laptop = (directory / LAPTOP_MARK).exists()
         self._is_issuer = identity.issuer
         self._scope = identity.facts.scope
-        here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop, bool(self._scope))
+        role = stored_role(directory)
+        here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop, bool(self._scope), role)
         super().__init__(directory, identity, here, env, report)
         self._started_with = here
         self._root_warning = ""
@@ -506,7 +508,8 @@ class Agent(AgentContext):
         if scope and self._scope not in (None, scope):  # a reload has read the certificate of another token
             self._scope = scope
             self.post(e.ScopeChanged(scope))
-        self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop, bool(self._scope))
+        role = stored_role(self.directory)  # another token may have changed it
+        self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop, bool(self._scope), role)
         for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
             self.report(
                 Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")

@@ -20,10 +20,16 @@ STATED = "its entry in the hosts file"  # must match `node.config.checks`; detec
 
 
 def on_this_machine(
-    fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False, guest: bool = False
+    fleet: Fleet,
+    node: str,
+    env: Mapping[str, str],
+    machine: Machine,
+    laptop: bool = False,
+    guest: bool = False,
+    role: str = "",
 ) -> Fleet:
     """Return the cluster config with this node's detected and environment settings applied. Raises ConfigError."""
-    host = _detected(fleet, fleet.host(node), machine)
+    host = _detected(fleet, with_role(fleet.host(node), role), machine)
     if laptop:
         host = replace(host, excluded=True, address=None, advertise=None, listen="127.0.0.1:0")
     host = apply_host_environment(host, env)
@@ -36,6 +42,11 @@ def on_this_machine(
     if overrides:
         host = replace(host, overrides={**host.overrides, **overrides})
     return fleet if host == fleet.host(node) else replace_host(fleet, host)
+
+
+def with_role(host: Host, role: str) -> Host:
+    """Apply the role of a node's join token, if it had one. An entry in the hosts file takes precedence."""
+    return replace(host, role=role) if role and not host.listed else host
 
 
 def _detected(fleet: Fleet, host: Host, machine: Machine) -> Host:

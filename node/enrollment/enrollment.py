@@ -93,7 +93,7 @@ class Enrollment:
             context.post(declared(request.node, request.features))
         if grant.ephemeral or request.node in context.fleet.hosts:
             return
-        entry = entry_for(request.whereabouts, {host.dial_address for host in context.fleet.hosts.values()})
+        entry = entry_for(request.whereabouts, {host.dial_address for host in context.fleet.hosts.values()}, grant.role)
         try:
             await self.configuration.add_host(request.node, entry)
         except ApiError as error:

@@ -43,10 +43,11 @@ def whereabouts_of(fields: Mapping[str, Any], seen_as: str) -> Whereabouts:
     return Whereabouts(address, source, tuple(ports[:PORTS_MAX]), fields.get("laptop") is True, seen_as, limit)
 
 
-def entry_for(joiner: Whereabouts, taken: Collection[str | None]) -> str:
+def entry_for(joiner: Whereabouts, taken: Collection[str | None], role: str = "") -> str:
     """Return the joiner's entry as YAML. `taken` are the addresses of the listed hosts."""
     limit = f"bandwidth_limit: {json.dumps(joiner.limit)}" if joiner.limit else ""
-    return f"{{{', '.join(filter(None, (_location(joiner, taken), limit)))}}}"
+    stated_role = f"role: {json.dumps(role)}" if role else ""
+    return f"{{{', '.join(filter(None, (_location(joiner, taken), stated_role, limit)))}}}"
 
 
 def _location(joiner: Whereabouts, taken: Collection[str | None]) -> str:

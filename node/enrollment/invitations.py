@@ -7,9 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
+from node.enrollment.token_role import check_role
 from node.pki.identity import Identity
 from node.pki.token_entries import TokenEntry
-from node.pki.tokens import ADDRESSES_MAX, TOKENS_FILE, TokenStore, parse_token
+from node.pki.tokens import ADDRESSES_MAX, TOKENS_FILE, TokenError, TokenStore, parse_token
 from protocol.fleet import Fleet
 from protocol.scope import guest_scope, parse_scope
 
@@ -28,6 +29,7 @@ class Terms:
     read: Sequence[str] = ()
     write: Sequence[str] = ()
     quota_bytes: int | None = None
+    role: str | None = None
 
 
 def create_token(
@@ -37,6 +39,10 @@ def create_token(
 
     Raises ScopeError, TokenError, TokenStoreDamagedError, OSError.
     """
+    if terms.role is not None:
+        if terms.guest:
+            raise TokenError("a guest has no role: use `--read` for the names that it needs, or `--ephemeral`")
+        check_role(fleet, terms.role)
     kinds = [kind.name for kind in fleet.kinds]
     scope = guest_scope(terms.read, terms.write, terms.quota_bytes, kinds) if terms.guest else None
     ephemeral = terms.ephemeral or terms.guest
@@ -54,6 +60,7 @@ def create_token(
         now=now,
         issuers=names,
         scope=scope.encode() if scope else "",
+        role=terms.role or "",
         revocations=revocations,
     )
     return {
@@ -62,6 +69,7 @@ def create_token(
         "expires_at": now + terms.ttl_seconds,
         "uses": terms.uses,
         "ephemeral": ephemeral,
+        "role": terms.role,
         "issuers": list(names),
         "guest": cast("GuestScope", scope.facts()) if scope else None,
     }
@@ -84,6 +92,7 @@ def token_row(token_id: str, entry: TokenEntry, now: float, exposures: Mapping[s
         "uses": entry.uses,
         "uses_left": entry.uses_left,
         "ephemeral": entry.ephemeral,
+        "role": entry.role or None,
         "guest": cast("GuestScope", parse_scope(entry.scope).facts()) if entry.scope else None,
         "nodes": sorted({join.node for join in entry.joins}),
     }

@@ -22,6 +22,7 @@ from node.enrollment.data_directory import why_unusable
 from node.enrollment.host_entry import PORTS_MAX, Whereabouts
 from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
 from node.enrollment.membership import note_join
+from node.enrollment.token_role import store_role
 from node.host.addresses import is_free_port, source_address
 from node.host.atomic_files import open_lock
 from node.ipc.address import SECOND_NODES
@@ -103,6 +104,7 @@ def join_cluster(
             granted = _ask_issuers([*issuers, *parsed.endpoints()], parsed, question, clock)
             write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
             write_installed(directory, granted.config)
+            store_role(directory, parsed.role)
             _forget(directory, node)
             identity = install_identity(
                 directory,
@@ -155,6 +157,8 @@ def install_grant(
     """Install the result of `request_rejoin`. `forgets` clears the replicated rows, and needs a stopped agent."""
     write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
     write_installed(directory, granted.config)
+    if token.role:
+        store_role(directory, token.role)
     if forgets:
         with _stopped(directory):
             _forget(directory, identity.node)

@@ -806,6 +806,7 @@ ROUTES: Mapping[str, Route] = {
             "read": Argument(list, None),  # globs that a guest may read
             "write": Argument(list, None),  # globs that a guest may write
             "quota_bytes": Argument(int, None, SIZE_MAX),  # what the token's guests may store together; 2 TB by default
+            "role": Argument(str, None),  # the role of nodes that the hosts file does not list
         },
         owners_only=True,
     ),

@@ -54,6 +54,7 @@ class TokenEntry:
     revoked: bool = False
     joins: tuple[Join, ...] = ()
     download: str = ""  # `download_check` of the token's digest; an older release drops it
+    role: str = ""  # of the unlisted nodes that join with it; an older release drops it
 
     @property
     def uses_left(self) -> int:
@@ -122,7 +123,8 @@ def merged(entries: list[TokenEntry]) -> TokenEntry:
     terms = max(entries, key=lambda entry: entry.created_at)  # release 0.2.0 drops the newer fields
     is_revoked = any(entry.revoked for entry in entries)
     download = max(entry.download for entry in entries)
-    return replace(terms, revoked=is_revoked, joins=tuple(joins.values()), download=download)
+    role = max(entry.role for entry in entries)
+    return replace(terms, revoked=is_revoked, joins=tuple(joins.values()), download=download, role=role)
 
 
 def entry_of(fields: Mapping[str, Any]) -> TokenEntry:
@@ -135,7 +137,9 @@ def entry_of(fields: Mapping[str, Any]) -> TokenEntry:
         raise TypeError("a field has the wrong type")
     bytes.fromhex(fields["salt"])
     parsed = tuple(Join(str(node), str(key), int(at)) for node, key, at in fields["joins"])
-    return TokenEntry(**{name: fields[name] for name in _TYPES}, joins=parsed, download=str(fields.get("download", "")))
+    download = str(fields.get("download", ""))
+    role = str(fields.get("role", ""))
+    return TokenEntry(**{name: fields[name] for name in _TYPES}, joins=parsed, download=download, role=role)
 
 
 def download_check(key: str) -> str:

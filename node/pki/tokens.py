@@ -68,6 +68,7 @@ class Token:
     """The content of a token. `issuer` created it. `issuers` names the node at each address, unless all are its.
 
     Older releases send the secret only to `issuer`. They ignore the cluster's name, so `issuers` is appended to that.
+    `role` follows the name after a tab, so that they can join with the token too.
     """
 
     addresses: tuple[str, ...]
@@ -79,6 +80,7 @@ class Token:
     expires_at: int
     ephemeral: bool
     issuers: tuple[str, ...] = ()
+    role: str = ""
 
     def endpoints(self) -> list[tuple[str, str]]:
         """Return the name and the address of each issuer to try."""
@@ -94,7 +96,8 @@ class Token:
             bytes.fromhex(self.ca_pin),
             self.expires_at,
         )
-        for text in ("\n".join((self.cluster, *self.issuers)), self.issuer, *self.addresses):
+        heading = f"{self.cluster}\t{self.role}" if self.role else self.cluster
+        for text in ("\n".join((heading, *self.issuers)), self.issuer, *self.addresses):
             encoded = text.encode()
             body += struct.pack(">H", len(encoded)) + encoded
         word = base64.urlsafe_b64encode(body + _checksum(body)).rstrip(b"=")
@@ -151,12 +154,22 @@ def _unpack(body: bytes) -> Token:
             raise ValueError("length")
         texts.append(body[position - length : position].decode())
     names, issuer, *addresses = texts
-    cluster, *issuers = names.split("\n")
+    heading, *issuers = names.split("\n")
+    cluster, _, role = heading.partition("\t")
     if not 1 <= len(addresses) <= ADDRESSES_MAX or len(issuers) not in (0, len(addresses)):
         raise ValueError("addresses")
     ephemeral = bool(flags & _EPHEMERAL_FLAG)
     return Token(
-        tuple(addresses), pin.hex(), token_id.hex(), secret, cluster, issuer, expires_at, ephemeral, tuple(issuers)
+        tuple(addresses),
+        pin.hex(),
+        token_id.hex(),
+        secret,
+        cluster,
+        issuer,
+        expires_at,
+        ephemeral,
+        tuple(issuers),
+        role,
     )
 
 
@@ -175,6 +188,7 @@ class TokenGrant:
     repeated: bool
     joined_at: int
     scope: str
+    role: str
 
 
 class TokenStore:
@@ -199,6 +213,7 @@ class TokenStore:
         now: float,
         issuers: Sequence[str] = (),
         scope: str = "",
+        role: str = "",
         revocations: Mapping[str, int] | None = None,
     ) -> str:
         """Create a token and store it durably. It counts as newer than all `revocations`. Raises TokenError."""
@@ -211,9 +226,10 @@ class TokenStore:
         )
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         named = tuple(issuers) if set(issuers) - {issuer} else ()
-        word = Token(tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral, named).encode()
+        token = Token(tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral, named, role)
+        word = token.encode()
         entry = TokenEntry(
-            salt.hex(), secret_check(salt, secret), uses, expires_at, ephemeral, created_at, issuer, scope
+            salt.hex(), secret_check(salt, secret), uses, expires_at, ephemeral, created_at, issuer, scope, role=role
         )
         entry = replace(entry, download=download_check(hashlib.sha256(word.encode()).hexdigest()))
         with self._locked():
@@ -254,7 +270,7 @@ class TokenStore:
                 raise TokenRejectedError("unknown", why)
             repeated = entry.admit(secret, node, key_sha256, now, revocations if exposures is None else exposures)
             join = Join(node, key_sha256, max(int(now), revocations.get(node, 0) + 1))
-            yield TokenGrant(entry.ephemeral, repeated, join.at, entry.scope)
+            yield TokenGrant(entry.ephemeral, repeated, join.at, entry.scope, entry.role)
             if not repeated:
                 self._write(entries | {token_id: replace(entry, joins=(*entry.joins, join))})
 

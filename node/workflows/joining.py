@@ -19,6 +19,7 @@ from node.config import load_fleet
 from node.enrollment.host_entry import Whereabouts
 from node.enrollment.join import JoinError, install_grant, join_cluster, request_rejoin, second_node_of
 from node.enrollment.rejoin import Rights
+from node.enrollment.token_role import role_messages, stored_role
 from node.host.atomic_files import make_node_folder
 from node.host.release import release_name
 from node.ipc.client import Client, patient
@@ -91,7 +92,7 @@ class Joining:
                 if is_foreign:  # or from before a rotation of the CA, so a failure must leave this node in use
                     self._join(second)
                     return second
-                if identity.facts.scope or not (identity.issuer or _is_connected(directory)):
+                if _needs_rejoin(directory, identity, token):
                     self._rejoin(directory, identity, token)
             except JoinError as error:
                 if error.code is Code.CONFLICT:
@@ -100,6 +101,8 @@ class Joining:
                 is_refused = (is_foreign or error.code is Code.TOKEN_INVALID) and time.time() <= token.expires_at
                 if is_refused or not has_rights:  # a node outlives its token, and starts without an issuer
                     raise
+                if _changes_role(directory, token):
+                    self.say(f"{identity.node} did not get the role {token.role}: {error}")
         return None
 
     def _join(self, directory: Path, renamed: bool = False) -> None:
@@ -108,15 +111,22 @@ class Joining:
             self.word, directory, name, clock=time.time, whereabouts=self.whereabouts, issuers=self.issuers
         )
         self.say(f"{name} joined cluster {joined.identity.cluster}")
+        if joined.identity.facts.scope is None:
+            self._say_role(directory, name)
+
+    def _say_role(self, directory: Path, node: str) -> None:
+        for message in role_messages(directory, node):
+            self.say(message)
 
     def _rejoin(self, directory: Path, identity: Identity, token: Token) -> None:
-        """Get a new certificate and hosts file, and put them in force if the rights or an issuer's address differ."""
+        """Get a new certificate and hosts file, and apply them if the rights, role or an issuer's address differ."""
         granted = request_rejoin(token, identity, self.whereabouts, self.issuers, time.time)
         before = identity.facts
         after = describe(granted.certificate_pem)
         has_same_rights = Rights.of(before) == Rights.of(after)
         fleet = load_fleet(directory)
-        if has_same_rights and all(fleet.host(name).dial_address == address for name, address in token.endpoints()):
+        has_same_issuers = all(fleet.host(name).dial_address == address for name, address in token.endpoints())
+        if has_same_rights and has_same_issuers and not _changes_role(directory, token):
             return
         # See storage.manifest.rejoining. A guest passes on only its own records, and needs them for its unsent saves.
         is_returning_member = before.scope is None and not has_same_rights
@@ -128,6 +138,8 @@ class Joining:
         if is_locked(directory):
             reload_agent(directory)
         self.say(f"{identity.node} rejoined cluster {identity.cluster} ({after.scope or 'as a member'})")
+        if after.scope is None:
+            self._say_role(directory, identity.node)
         if before.scope and after.scope and (lost := set(before.scope.write) - set(after.scope.write)):
             self.say(
                 f"its right to write {', '.join(lost)} has ended; unsent saves stay here until a token covers them"
@@ -141,6 +153,17 @@ def takes_token(directory: Path, node: str | None, is_invited: bool) -> bool:
         is_meant = identity.facts.scope is not None or node in (None, identity.node)
         return is_meant and not identity.issuer and (is_invited or identity.facts.ephemeral)
     return False
+
+
+def _needs_rejoin(directory: Path, identity: Identity, token: Token) -> bool:
+    """Whether a token may give a node of its cluster something new: a scope, a role, or an issuer's address."""
+    if identity.issuer:
+        return False
+    return bool(identity.facts.scope) or _changes_role(directory, token) or not _is_connected(directory)
+
+
+def _changes_role(directory: Path, token: Token) -> bool:
+    return token.role not in ("", stored_role(directory))
 
 
 def _has_rights(identity: Identity, token: Token) -> bool:

@@ -39,11 +39,13 @@ class TokenHandler:
         read: list[str] | None,
         write: list[str] | None,
         quota_bytes: int | None,
+        role: str | None,
     ) -> NewToken:
         globs = [*(read or ()), *(write or ())]
         if not all(isinstance(glob, str) for glob in globs) or (not guest and (globs or quota_bytes is not None)):
             raise ApiError("token: `read` and `write` are lists of globs, and a scope needs `guest`", EXIT_USAGE)
-        return await self._create(Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes))
+        terms = Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes, role)
+        return await self._create(terms)
 
     async def invite(self) -> Invitation:
         """Create a token for one persistent node, and return it with the command that uses it."""

@@ -49,6 +49,7 @@ def join(
     --start any node, that has joined before applies the token and keeps its data.
     """
     from node.enrollment.join import JoinError, join_cluster
+    from node.enrollment.token_role import role_messages
     from node.pki.tokens import TokenError, parse_token
     from node.workflows.background import PEERS_SECONDS, agent_at, is_locked
     from node.workflows.certificates import former_name
@@ -76,6 +77,9 @@ def join(
         raise CommandError(str(error), code=error.code) from error
     print(f"{joined.identity.node} joined cluster {joined.identity.cluster}")
     print(limit_here(place, name, whereabouts.limit))
+    if not (laptop or joined.identity.facts.scope):
+        for message in role_messages(place, name):
+            print(message)
     if not (laptop or joined.identity.facts.ephemeral):
         _print_address(joined, whereabouts.address)
     if not (laptop or start):

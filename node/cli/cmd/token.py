@@ -21,6 +21,7 @@ _TERMS = (
         "--uses", metavar="N", type=click.IntRange(min=1), default=1, help="How many joins it allows (default: 1)."
     ),
     click.option("--ephemeral", is_flag=True, help="For ephemeral nodes, which are not added to the hosts file."),
+    click.option("--role", metavar="ROLE", help="The role of nodes that the hosts file does not list yet."),
     click.option("--guest", is_flag=True, help="For untrusted ephemeral nodes, which get only the rights below."),
     click.option("--read", metavar="GLOB", multiple=True, help="The names that a guest may read (repeatable)."),
     click.option("--write", metavar="GLOB", multiple=True, help="The names that a guest may write (repeatable)."),
@@ -41,6 +42,7 @@ def terms_options(function: F) -> F:
 # JSON with `update`: TokenQuota
 @command(
     "spore token --uses 3 --ttl 10m",
+    "spore token --ephemeral --role selfplay --uses 50 --ttl 7d",
     "spore token --guest --read 'model/*' --write 'run7/*'",
     "spore token list",
     "spore token update 3f9a --quota 5TB",
@@ -84,6 +86,7 @@ def new_token(
     ttl: float,
     uses: int,
     ephemeral: bool,
+    role: str | None,
     guest: bool,
     read: tuple[str, ...],
     write: tuple[str, ...],
@@ -93,7 +96,8 @@ def new_token(
     if not guest and (read or write or quota):
         raise click.UsageError("--read, --write and --quota need --guest")
     scope = {"guest": True, "read": list(read), "write": list(write), "quota_bytes": _size(quota)} if guest else {}
-    facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope)
+    stated = {} if role is None else {"role": role}  # an older agent refuses this field too
+    facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope, **stated)
     if guest:
         from node.restore.exposure import warnings_for_token
 
@@ -105,7 +109,7 @@ def new_token(
 def _update(directory: Path, which: str, terms: dict[str, Any], as_json: bool) -> None:
     from node.workflows.certificates import token_id
 
-    others = {"ttl": TOKEN_SECONDS, "uses": 1, "ephemeral": False, "read": (), "write": ()}
+    others = {"ttl": TOKEN_SECONDS, "uses": 1, "ephemeral": False, "role": None, "read": (), "write": ()}
     if not terms["quota"] or any(terms[name] != default for name, default in others.items()):
         raise click.UsageError(
             "`spore token update` changes only the quota: write `spore token update ID --quota SIZE`"
@@ -154,6 +158,8 @@ def _print_tokens(rows: list[dict[str, Any]], as_json: bool) -> None:
 def _cells(row: dict[str, Any]) -> tuple[object, ...]:
     left = row["expires_at"] - time.time()
     admits = "guests" if row.get("guest") else "ephemeral" if row["ephemeral"] else "persistent"
+    if row.get("role"):
+        admits += f" ({row['role']})"
     uses, joined = f"{row['uses_left']} of {row['uses']}", ", ".join(row["nodes"])
     state = row["state"].replace("_", " ")
     return row["id"], state, admits, uses, in_time(left) if left > 0 else None, row["issuer"] or None, joined or None

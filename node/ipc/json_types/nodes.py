@@ -263,6 +263,7 @@ class NewToken(TypedDict):
     expires_at: float
     uses: int
     ephemeral: bool
+    role: str | None  # of the unlisted nodes that join with it
     issuers: list[str]  # those that the token names
     guest: GuestScope | None
 
@@ -284,6 +285,7 @@ class TokenRow(TypedDict):
     uses: int
     uses_left: int
     ephemeral: bool
+    role: str | None
     guest: GuestScope | None
     nodes: list[str]  # those that joined with it
 

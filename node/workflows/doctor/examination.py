@@ -18,6 +18,7 @@ from typing import Any
 from node.config import HOSTS_FILE_NAME, ConfigError, Inspection, inspect_file
 from node.config.errors import StartupError
 from node.config.local_host import on_this_machine
+from node.enrollment.token_role import stored_role
 from node.host.cloud_detection import detect
 from node.host.http_request import http_request
 from node.host.release import release_name
@@ -83,7 +84,8 @@ def examine(directory: Path) -> Examination:
             raise IdentityError("expired", why_cannot_start(directory) or "this issuer's certificate has expired")
         found.identity, fleet = load_node(directory)
         guest = found.identity.facts.scope is not None
-        found.fleet = on_this_machine(fleet, found.identity.node, os.environ, detect(os.environ), laptop, guest)
+        role = stored_role(directory)
+        found.fleet = on_this_machine(fleet, found.identity.node, os.environ, detect(os.environ), laptop, guest, role)
     except (ConfigError, StartupError, IdentityError, OSError) as error:
         found.cannot_start = reason_of(error)
     _ask_agent(found)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from node.pki.certificates import csr_key_sha256
@@ -107,6 +107,13 @@ def test_arbitrary_text_raises_only_token_errors(text: str) -> None:
     for word in (text, "spore1-" + text):
         with pytest.raises(TokenError):
             parse_token(word)
+
+
+@seed(83)
+@given(st.from_regex(r"([a-z][a-z0-9_-]{0,31})?", fullmatch=True), st.sampled_from([(), ("a1", "b1")]))
+def test_a_token_keeps_its_role_beside_the_cluster_and_issuers(role: str, issuers: tuple[str, ...]) -> None:
+    token = Token(("a:1", "b:1"), "00" * 32, "00" * 8, bytes(32), "c", "a1", NOW, True, issuers, role)
+    assert parse_token(token.encode()) == token
 
 
 def test_a_token_with_an_invalid_address_is_refused(book: TokenStore) -> None:
