@@ -14,7 +14,8 @@ import pytest
 from node.config import load_fleet
 from node.demo.game import SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet
-from simulations.compat.released import COMMIT, sources
+from simulations.compat.history import sources
+from simulations.compat.released import COMMIT
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

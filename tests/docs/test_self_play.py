@@ -32,6 +32,7 @@ class Shells:
     def __init__(self, fleet: LocalFleet, home: Path) -> None:
         self.fleet = fleet
         self.home = home
+        (self.port,) = free_ports(1)
         self.roots = {name: node.root for name, node in fleet.nodes.items()} | {"spot-7": home / "project"}
         self.roots["spot-7"].mkdir()
         self.unused = {heading for heading, text in SECTIONS.items() if COMMAND.search(text)}
@@ -42,7 +43,7 @@ class Shells:
         if host in self.fleet.nodes:
             env["SPORE_DIR"] = str(self.fleet.nodes[host].folder)
         else:
-            env["SPORE_LISTEN"] = "127.0.0.1:0"
+            env["SPORE_LISTEN"] = f"127.0.0.1:{self.port}"
         done = subprocess.run(
             ["bash", "-c", command], cwd=self.roots[host], env=env, capture_output=True, text=True, check=False
         )

@@ -38,7 +38,8 @@ def join(fleet: LocalFleet, node: str, word: str, *options: str) -> str:
 
 
 def start_unlisted(fleet: LocalFleet, node: str) -> None:
-    fleet.nodes[node] = Node(node, fleet.folder / node, 0, prefix=("env", "SPORE_LISTEN=127.0.0.1:0"))
+    (port,) = free_ports(1)
+    fleet.nodes[node] = Node(node, fleet.folder / node, port, prefix=("env", f"SPORE_LISTEN=127.0.0.1:{port}"))
     started(fleet, node)
 
 
