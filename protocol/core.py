@@ -161,6 +161,7 @@ class NodeCore:
         self.evacuation.turns = partial(turns, self.streams)
         self.swarms.tell_pieces = self.outbound.on_pieces
         self.acceptance.spare = self.releases.on_spare
+        self.publications.replaced_by = self.sweep.relocation.replaced_by
 
     def _handler_of_each_event(self) -> dict[type, Callable[[Any], None]]:
         return {
@@ -194,6 +195,7 @@ class NodeCore:
             e.Published: self.publications.on_published,
             e.Withdrawn: self._on_withdrawn,
             e.ReplicaDeleted: lambda event: self.deleted_replicas.note(event.name, event.hlc),
+            e.ReplicaFoldersKnown: lambda event: self.sweep.relocation.add_folders(event.folders),
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,
@@ -460,6 +462,7 @@ class NodeCore:
         removed = self.acceptance.removed_names(event) if event.removed else []
         self.acceptance.withdrawn(event)
         self.deletions.on_withdrawn(event.place)
+        self.sweep.relocation.on_withdrawn(event.place)
         for name in removed:
             self.acceptance.remove(e.Remove(0, name))
         if event.damaged:
@@ -566,6 +569,7 @@ class NodeCore:
     def _on_fleet_changed(self, event: e.FleetChanged) -> None:
         self.ctx.change_fleet(event.fleet)
         self.members.on_fleet_changed()
+        self.sweep.relocation.add_folders(event.fleet.replica_folders)
         self.outbound.stop_barred()
         self.inbound.stop_barred()
         self.eviction.on_topology_change()

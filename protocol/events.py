@@ -388,6 +388,13 @@ class PrivateListed:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaFoldersKnown:
+    """These directories may have replicas, because this or an earlier hosts file named them with `replicas`."""
+
+    folders: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RootKnown:
     """The startup scan has matched every file in the root to the manifest or ingested it. Posted once per run.
 
@@ -554,6 +561,7 @@ Event = (
     | MarkSeen
     | Indexed
     | PrivateListed
+    | ReplicaFoldersKnown
     | RootKnown
     | PutsAhead
     | BackupVerified

@@ -49,6 +49,7 @@ LogEvent = Literal[
     "scrubbed",  # A periodic verification pass finished.
     "not_scrubbed",  # A periodic verification pass failed.
     "damaged",  # A stored file failed verification.
+    "replica_set_aside",  # A changed file in a `replicas` directory was moved to the trash, and is rebuilt.
     "copies_found",  # The agent found copies that the manifest did not list.
     "root_imported",  # The agent added records from its root that the manifest lacked.
     "root_changed",  # The root is missing, empty or another one than before.

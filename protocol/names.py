@@ -225,6 +225,11 @@ def plain_name(name: str, conflict_of: str) -> str:
     return f"{stem}{whole.removeprefix(original)}{extension}"
 
 
+def kept_name(plain: str) -> str:
+    """Return the name of the kept copy that would have this `plain_name`, or `plain` if it has no label."""
+    return re.sub(r"(~[^/]+)(\.[^./~]+)\Z", r"\2\1", plain)
+
+
 def _cut(text: str, bytes_max: int) -> str:
     return text.encode()[:bytes_max].decode(errors="ignore")
 

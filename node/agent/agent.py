@@ -26,6 +26,7 @@ from node.agent.leftovers import Leftovers
 from node.agent.metrics import Metrics
 from node.agent.only_copies import STATUS_PAGES_MAX, only_copies
 from node.agent.rate_limits import Limits
+from node.agent.replica_folders import ReplicaFolders
 from node.agent.root_import import RootImport
 from node.agent.run_monitor import RunMonitor
 from node.agent.run_obstacles import Obstacles
@@ -164,6 +165,8 @@ class Agent(AgentContext):
         self.speculative_uploader.start()
         await self.live.start()
         await self.directories.start()
+        folders = ReplicaFolders(self, self.directories.replicas)
+        self.spawn(self.persist(folders.check_replicas), permanent="periodic: check_replicas")
         await self.ingestor.start()
         await self.watches.start()
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")

@@ -183,9 +183,9 @@ class RootImport:
                 is_ours = str(relative.parent) in PRIVATE_FOLDERS and _owner(path) in self._predecessors
                 if path in known or (path in logged and is_held(path)) or (is_private and not is_ours):
                     continue
-                is_replica = relative.parts[0] == PEERS_FOLDER or (
-                    record.origin != self._context.node and links.has_link(path)
-                )
+                was_published = links.has_link(path) or self._context.fleet.in_replicas_folder(path)
+                is_foreign = record.origin != self._context.node
+                is_replica = relative.parts[0] == PEERS_FOLDER or (is_foreign and was_published)
                 yield Place(path, record.digest, 0, 0, record.size, 0, is_private, is_replica)
 
     def _taken_over(self, place: Place) -> Place:

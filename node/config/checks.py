@@ -31,6 +31,7 @@ from protocol.fleet import (
     Ssh,
     Target,
     matches_any,
+    path_matches,
     split_address,
 )
 
@@ -226,6 +227,8 @@ def _check(
     _check_snapshot_hosts(fleet, names, findings)
     _check_targets(fleet, findings)
     _check_globs(fleet, findings)
+    for kind in fleet.kinds:
+        _check_replicas(fleet, kind, findings)
     _check_receive(fleet, findings)
     for host in fleet.hosts.values():
         _check_host(host, routing, findings)
@@ -302,6 +305,28 @@ def _check_globs(fleet: Fleet, findings: Findings) -> None:
                 path = ("kinds", kind.name, "paths", index) if ("kinds", kind.name) in findings.lines else path
                 both = f"the kinds {owners[glob]} and {kind.name} both claim {glob}"
                 findings.error(path, both, f"Give {kind.name} other paths, or paths: [].", glob)
+
+
+def _check_replicas(fleet: Fleet, kind: Kind, findings: Findings) -> None:
+    """Reject a `replicas` directory that would get no replicas, or that would keep files from being ingested."""
+    folder = kind.replicas
+    if folder is None:
+        return
+    path: Path = ("kinds", kind.name, "replicas")
+    if kind.namespace != "node":
+        message = f"the kind {kind.name} is cluster-wide, so its replicas have the paths of their originals"
+        findings.error(path, message, "Add namespace: node, or remove replicas.", folder)
+    for other in fleet.kinds:
+        globs = (*other.paths, *other.folders, *other.usual)
+        if swallowed := [glob for glob in globs if f"{glob}/".startswith(f"{folder}/")]:
+            message = f"nothing below {folder} would be replicated, but the kind {other.name} has {swallowed[0]}"
+            findings.error(path, message, f"Give replicas a directory of their own, such as {folder}/synced.", folder)
+        if other.replicas and folder.startswith(f"{other.replicas}/"):
+            message = f"{folder} is inside the replicas directory of the kind {other.name}"
+            findings.error(path, message, "Use the same directory, or one beside it.", folder)
+        if any(path_matches(f"{glob}/*/**", folder) for glob in other.folders):
+            message = f"{folder} is inside a directory that the kind {other.name} replicates as one artifact"
+            findings.error(path, message, "Choose a directory outside its folders.", folder)
 
 
 def _check_receive(fleet: Fleet, findings: Findings) -> None:

@@ -245,7 +245,7 @@ class KindSettings(Section):
     publishers: list[Role] | None = _setting(
         "list of roles", "only files from these roles become the newest version; empty means any role", max_length=64
     )
-    replicas: Annotated[str | None, _reads(values.read_folder_glob)] = _setting(
+    replicas: Annotated[str | None, _reads(values.read_replicas_folder)] = _setting(
         "directory", "with `namespace: node`, spore's directory for the files of other nodes, instead of `peers`"
     )
     versions: Annotated[int | None, _count(1, 1000)] = _setting("count", "how many durable versions to keep")

@@ -213,6 +213,19 @@ def read_folder_glob(text: str) -> str:
     return read_glob(text.removesuffix("/"))
 
 
+def read_replicas_folder(text: str) -> str:
+    """Parse one visible directory below the root, with or without a trailing slash."""
+    hint = "Name one directory below the root, such as data/games/synced."
+    if any(character in text for character in "*?[]"):
+        raise BadValueError(f"{shown(text)} is a pattern, not a directory", hint)
+    if text.startswith(("~", "$")):
+        raise BadValueError(f"{shown(text)} is not relative to the root", hint)
+    folder = read_folder_glob(text)
+    if "/." in f"/{folder}":
+        raise BadValueError(f"{shown(text)} is hidden, so programs would not find the replicas", hint)
+    return folder
+
+
 def read_file_name(text: str) -> str:
     if "/" in text or text in (".", "..") or read_text(text) != text:
         raise BadValueError(f"{shown(text)} is not the name of a file", "Write it without a folder, such as DONE.")

@@ -169,7 +169,8 @@ class ReplicaTrees:
         if places.at(plain_path) or places.is_in_folder(plain_path.split("/")):
             return False
         with suppress(InvalidPathError, PermissionError):
-            return not os.path.lexists(self._checked_path(path, create_parents=True))
+            exists = os.path.lexists(self._checked_path(path, create_parents=True))
+            return not exists or places.vacate(path)
         return False
 
     def _checked_path(self, path: str, create_parents: bool = False) -> Path:
@@ -188,7 +189,7 @@ class ReplicaTrees:
         """Replace a stream's replica by a snapshot, or create it at the first free one of `paths`, if there is one."""
         stream = called(index.name)
         with storage_errors(f"assemble {stream}"):
-            if stream in self.notes and self.notes[stream].path not in paths:  # the root has become shared
+            if stream in self.notes and self.notes[stream].path not in paths:  # a setting has changed
                 self.remove(stream, to_trash=False)
             old = self._verify_or_forget(stream)
             path = old.note.path if old else next(filter(self._is_free, paths), None)

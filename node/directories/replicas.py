@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import closing, suppress
 from enum import Enum, auto
@@ -21,13 +22,9 @@ from protocol.errors import SporeError
 from protocol.events import Declare
 from protocol.names import (
     INDEX_KIND,
-    PEERS_FOLDER,
     InvalidNameError,
-    beside_path,
     called,
     folder_name,
-    is_hidden,
-    publication_path,
 )
 from protocol.replication.control_records import pin_name
 from protocol.replication.removals import standing
@@ -192,7 +189,27 @@ class DirectoryReplicas(Assembler):
             return False
         if not self.trees.has(index):
             return True
+        note = self.trees.notes.get(called(index.name))
+        if note is not None and await self._needs_rebuilding(note):
+            return True
         return repair and not await self._in_thread(partial(self.trees.is_whole, called(index.name)))
+
+    async def check_paths(self) -> None:
+        """Refresh the replicas that must be rebuilt because of the setting `replicas`."""
+        for note in list(self.trees.notes.values()):
+            if await self._needs_rebuilding(note):
+                self._stale.add(note.stream)
+                self._wake.set()
+
+    async def _needs_rebuilding(self, note: Note) -> bool:
+        """Whether a replica is at a former path, or was changed in a `replicas` directory."""
+        context = self._context
+        has_moved = note.path not in self._paths(Record(note.index, note.hlc, note.origin, NO_DIGEST, NO_DIGEST, 0))
+        if not (has_moved or context.fleet.in_replicas_folder(note.path)):
+            return False
+        if not await context.in_thread(os.path.lexists, context.store.root / note.path):
+            return False
+        return has_moved or not await context.in_thread(self.trees.recognised, note.path)
 
     def _is_retired(self, note: Note) -> bool:
         """Whether a record says that a replica's snapshot was deleted.
@@ -255,20 +272,14 @@ class DirectoryReplicas(Assembler):
     def _paths(self, index: Record) -> list[str]:
         """Return the paths at which a replica may be created, best first. They are those that an archive would take.
 
-        The usual path is left out if another node's snapshot would become a hidden directory there. On a shared root it
-        must be below `peers/`, because the other nodes of that root would ingest a replica anywhere else.
+        On a shared root they must be in a directory for replicas, because the other nodes of that root would ingest a
+        replica anywhere else.
         """
         context = self._context
         name = marks.archive_name(index)
-        kind = context.fleet.kind(index.kind)
-        is_per_node = kind is not None and kind.namespace == "node"
         try:
-            usual_path = publication_path(name, index.origin, context.node, is_per_node)
+            usual_path = context.fleet.path_of(name, index.origin, context.node)
         except InvalidNameError:
             return []
-        would_be_ingested = context.store.shared and not usual_path.startswith(f"{PEERS_FOLDER}/")
-        is_hidden_and_foreign = is_hidden(usual_path) and index.origin != context.node
-        paths = [] if would_be_ingested or is_hidden_and_foreign else [usual_path]
-        if fallback_path := beside_path(name):
-            paths.append(fallback_path)
-        return paths
+        paths = context.fleet.possible_paths(name, index.origin, context.node, usual_path)
+        return [path for path in paths if not context.store.shared or context.fleet.is_for_replicas(path)]

@@ -37,7 +37,7 @@ from node.ingest.wall_clock import SteadyClock
 from node.ingest.watcher import Watcher
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
-from protocol.events import Event, Put, PutsAhead, RootKnown, Withdrawn
+from protocol.events import Event, Put, PutsAhead, ReplicaFoldersKnown, RootKnown, Withdrawn
 from protocol.fleet import Fleet
 from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
@@ -60,6 +60,7 @@ RETRY_SECONDS = 1.0  # before retrying a file that changed while it was read
 CLAIM_TIMEOUT_SECONDS = 120.0  # a claim without a record after two rescans means that the claimer died
 MISSING_SECONDS = 600.0  # between checks for files deleted without an event, which cost one stat each
 PLACES_PAGE = 500
+REPLICAS_FACT = "replica_folders"
 ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
 NUMBER = re.compile(r"\d+")  # ignored when deduplicating messages, because the free space differs at each attempt
 TROUBLES_MAX = 10_000  # files whose failure is logged only once; further ones are logged at each attempt
@@ -149,10 +150,22 @@ class Ingestor:
         self.tasks.append(asyncio.create_task(self.folders.run(), name="folders"))
         await self.watch()
 
-    async def watch(self) -> None:
-        """Start or restart the watcher with the current hosts file. Concurrent calls run in sequence."""
+    async def watch(self, released: str = "") -> None:
+        """Start or restart the watcher with the current hosts file. Concurrent calls run in sequence.
+
+        A former `replicas` directory is skipped, also after a restart, until it is `released`.
+        """
         async with self.watching:
+            saved = (self.manifest.fact(REPLICAS_FACT) or "").splitlines()
+            former = {*saved, *self.blobstore.store.replica_folders} - {released}
+            folders = sorted(former.union(self.fleet().replica_folders))
+            self.blobstore.store.replica_folders = tuple(folders)
+            if folders:
+                self.post(ReplicaFoldersKnown(tuple(folders)))
             await self._watch()
+            if folders != saved:
+                with contextlib.suppress(SporeError):  # a full disk must not prevent a start
+                    await self.manifest.set_fact(REPLICAS_FACT, "\n".join(folders))
 
     async def _watch(self) -> None:
         if self.watcher is not None:

@@ -24,6 +24,7 @@ from protocol.replication.retention import Retention
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.transfers.release import Releases
+from protocol.transfers.relocation import Relocation
 from protocol.values import Holding, NodeId, Record, State
 
 PAGE = 500  # records per event: 10 ms of work if none needs attention
@@ -59,6 +60,7 @@ class Sweep:
         self.repair = repair
         self.eviction = eviction
         self.releases = releases
+        self.relocation = Relocation(inbound)
         self.series = inbound.policy.series
         self.settled = SettledPages(ctx, members)
         self._after = START  # the key before the page that is being read
@@ -94,6 +96,7 @@ class Sweep:
 
         While the manifest is `catching_up` with peers, only extra scans run, and another follows once it has caught up.
         """
+        self.relocation.tick()
         if self._catching_up and not catching_up:
             self.hurry(self.ctx.now_ms)
         self._catching_up = catching_up
@@ -168,6 +171,7 @@ class Sweep:
         self._is_page_settled &= record.kind in KINDS and (hold is None or hold.released or not hold.label)
         if record.state is State.LIVE and record.kind != RESERVED_KIND:
             self.series.read(record, holdings)
+            self.relocation.on_swept(record)
             self.eviction.consider(record, holdings)
             self._is_page_settled &= not self.releases.on_swept(record)
             return self._in_order(record, holdings)

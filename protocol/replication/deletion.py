@@ -41,7 +41,6 @@ from protocol.names import (
     is_held,
     kind_in,
     private_facts,
-    publication_path,
     publishable,
 )
 from protocol.replication.pending import ReplicationBacklog
@@ -215,7 +214,7 @@ class Deletions:
         origin = called(tombstone.name).split("/")[1] if per_node else tombstone.origin
         if not publishable(tombstone.name, origin, per_node):
             return
-        place = self.ctx.catalog.place(publication_path(tombstone.name, origin, self.ctx.node, per_node))
+        place = self.ctx.catalog.place(self.ctx.fleet.path_of(tombstone.name, origin, self.ctx.node))
         if place is None or place.digest == NO_DIGEST or self._is_referenced(place.digest):
             return
         if is_ours(place) or (tombstone.deletes(place.digest) and SPACE_MARK not in tombstone.meta):

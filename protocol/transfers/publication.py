@@ -49,6 +49,7 @@ class Publications:
         self._op = 0
         self._settled: list[Record] = []
         self._own_published: Callable[[Record], None] = lambda record: None
+        self.replaced_by: Callable[[Record, Place], list[Place]] = lambda record, place: []  # see relocation.py
 
     def tell(self, rows: Rows) -> None:
         self._tell(rows, ())
@@ -400,6 +401,7 @@ class Publications:
         for item in items:
             if item.returns and item.path and (item.record.key, item.path) in named:
                 twice += tuple(p for p in self.ctx.places(item.record.digest) if was_rescued([item.path], [p]))
+        twice += tuple(place for record, published in event.done for place in self.replaced_by(record, published))
         if twice:
             self.forget(twice, lambda: self.deletions.unlink_spare(twice))
 

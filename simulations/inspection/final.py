@@ -5,7 +5,7 @@ from __future__ import annotations
 from protocol.clock import stamp_ms
 from protocol.composites import EPOCH_RECORDS_MAX, position_of, retired_epoch
 from protocol.holds import HELD, Hold, hold_of
-from protocol.names import is_composite, publication_path, publishable
+from protocol.names import is_composite, publishable
 from protocol.placement.lanes import in_filter
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.shares.records import is_shared
@@ -483,7 +483,7 @@ class Verdict:
             for name, records in sorted(self.oracle.by_name.items())
             if any(
                 publishable(name, r.origin, self._per_node(name))
-                and publication_path(name, r.origin, node, self._per_node(name)) == path
+                and self.env.fleet.path_of(name, r.origin, node) == path
                 for r in records.values()
             )
         ]

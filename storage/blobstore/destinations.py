@@ -1,7 +1,8 @@
 """Decides whether an artifact can be published at a path, and which older version it displaces.
 
 Only a file that spore published, or that the core marks as replaceable, may be displaced. Any other file at the path or
-at one of its parents belongs to a user, and is never replaced, moved or read.
+at one of its parents belongs to a user, and is never replaced, moved or read. A kind's `replicas` directory belongs to
+spore, so there a changed file is set aside.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class Destinations:
             return None if self._has_sidecars(parent_dir, name) else Destination(parent_dir.folder)
         known = self._known(relpath, status, item)
         if known is None:
-            return None
+            return Destination(parent_dir.folder) if self._places.vacate(relpath) else None
         if known.digest == item.record.digest:
             return Destination(parent_dir.folder, there=known)
         return None if self._has_sidecars(parent_dir, name) else Destination(parent_dir.folder, older=known)
@@ -101,7 +102,7 @@ class Destinations:
         Either a crash came between its rename and its commit, or a shared-root peer published it. Below `peers/`, a
         file that matches no version of the name was modified by a user.
         """
-        alone = relpath.partition("/")[0] == PEERS_FOLDER and not self._store.shared
+        alone = relpath.startswith((f"{PEERS_FOLDER}/", *self._store.replica_folders)) and not self._store.shared
         if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):
             return None
         with opened(self._files, self._store.root / relpath, FILE_FLAGS) as fd:

@@ -149,6 +149,10 @@ class FolderPublisher:
                 older = self._unmodified(relpath)
                 if older is not None and older.digest == record.digest:
                     return _Named(older)
+                if not (free or older) and relpath.startswith(self.trees.store.replica_folders):
+                    if temp_file is None:
+                        return None
+                    free = self.trees.places.vacate(relpath) and self._is_free(relpath)
                 if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
                     with suppress(FileExistsError):
                         with self.trees.places.renames.during(relpath):

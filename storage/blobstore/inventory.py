@@ -83,10 +83,8 @@ class Inventory:
         self._unattached = {entry.name for entry in _entries(self.links.folder)}
         node = self.trees.store.node
         yield from self._walk("", [f"{kind}/{node}" if per_node else kind for kind, per_node in kinds.items()])
-        for entry in _entries(self.trees.store.root / PEERS_FOLDER):
-            if entry.is_dir(follow_symlinks=False) and _is_nameable(entry.name):
-                prefixes = [entry.name, *(f"{kind}/{entry.name}" for kind, per_node in kinds.items() if per_node)]
-                yield from self._walk(f"{PEERS_FOLDER}/{entry.name}/", prefixes)
+        for folder in self._replica_folders():
+            yield from self._walk_replicas(folder, kinds)
         for folder in PRIVATE_FOLDERS:
             placed = self.records.placed_in(folder)
             for entry in _entries(self.trees.store.root / folder):
@@ -98,6 +96,17 @@ class Inventory:
             with suppress(OSError, StoreError):
                 yield from self._orphaned_link(self.links.folder / self._unattached.pop())
 
+    def _replica_folders(self) -> tuple[str, ...]:
+        return f"{PEERS_FOLDER}/", *self.trees.store.replica_folders
+
+    def _walk_replicas(self, folder: str, kinds: Mapping[str, bool]) -> Iterator[Copy]:
+        """Yield unindexed copies below `<folder>/<origin>/`, and the fallback copies below `peers/<kind>/`."""
+        for entry in _entries(self.trees.store.root / folder):
+            if entry.is_dir(follow_symlinks=False) and _is_nameable(entry.name):
+                prefixes = [entry.name] if folder == f"{PEERS_FOLDER}/" else []
+                prefixes += [f"{kind}/{entry.name}" for kind, per_node in kinds.items() if per_node]
+                yield from self._walk(f"{folder}{entry.name}/", prefixes)
+
     def _walk(self, top: str, prefixes: list[str]) -> Iterator[Copy]:
         """Yield unindexed copies below `top`. A file's artifact name is one of `prefixes` plus its relative path."""
         waiting = [(top, prefixes)]
@@ -106,7 +115,7 @@ class Inventory:
             for entry in _entries(self.trees.store.root / folder):
                 self.pace(0)
                 path = folder + entry.name
-                if path in (OWN_FOLDER, PEERS_FOLDER) or not _is_nameable(path):
+                if path == OWN_FOLDER or f"{path}/" in self._replica_folders() or not _is_nameable(path):
                     continue
                 names = [f"{prefix}/{entry.name}" for prefix in prefixes]
                 with suppress(OSError, StoreError):
@@ -141,7 +150,7 @@ class Inventory:
         if found is not None:
             record, place = found
             self._unattached.discard(link.name)
-            ours = path.startswith(f"{PEERS_FOLDER}/") or (linked and self._proves_replica(link, record, place))
+            ours = path.startswith(self._replica_folders()) or (linked and self._proves_replica(link, record, place))
             yield record, replace(place, published=ours and record.state is State.LIVE)
 
     def _proves_replica(self, link: Path, record: Record, place: Place) -> bool:

@@ -151,6 +151,8 @@ class ReplicaLinks:
             return None
         if intact is not None:
             key = link.name.partition(".")[0].partition("-")[0]
+            if place.path.startswith(self.store.replica_folders) and os.path.lexists(self.store.root / place.path):
+                key = path_key("")  # it was replaced and will be rebuilt, so it must not count as deleted from its path
             path = f"{REMOVED_FOLDER}/{place.digest.hex()}-{key}{self.suffix}"
             target = self.store.root / path
             ensure_folder(self.files, target.parent)

@@ -36,8 +36,8 @@ def move_to_trash(trees: Trees, trash: Trash, space: DiskSpace, relpath: str) ->
     if not (trash.could_keep(size_bytes) and space.make_room_beside_trash(size_bytes)):
         raise NoSpaceError(f"{relpath} was changed, and the trash has no room for it; move or delete it")
     with trash.adding_changed(relpath, size_bytes) as entry:
+        trees.places.note_removal(relpath)  # first, or the missing file would count as deleted by a user
         _move_all(files, paths, entry)
-        trees.places.note_removal(relpath)
         trees.places.drop(relpath)
         _hide_from_globs(entry)
         files.fsync_dir(entry)

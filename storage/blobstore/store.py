@@ -43,6 +43,7 @@ class Store:
     uuid: StoreId
     mount_point: Path = Path("/")  # of the file system that held the root when the store was opened
     device: int = 0  # of that file system
+    replica_folders: tuple[str, ...] = ()  # those of the fleet, and former ones that still have replicas
 
     @property
     def own(self) -> Path:

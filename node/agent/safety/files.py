@@ -31,6 +31,10 @@ NOT_COMMITTED = Reason(
     Code.IO_ERROR, "this file's record could not be written to disk; free space or repair the disk, then retry"
 )
 UNRECORDED = Reason(Code.NOT_FOUND, "has no recorded version; `spore put` it, or delete it")
+AMONG_REPLICAS = Reason(
+    Code.NO_MATCHING_KIND,
+    "was added or changed in a `replicas` directory, from which spore replicates nothing; move it out or delete it",
+)
 UNKNOWN_CONTENT = Reason(
     Code.NOT_FOUND,
     "is content that the manifest does not know, and may be the last copy; `spore adopt ROOT` imports an "
@@ -107,7 +111,9 @@ class FileCheck:
         if unknown := await in_thread(find):
             await asyncio.sleep(RECHECK_SECONDS / 2)
             unknown &= await in_thread(find)
-            self.pending |= dict.fromkeys(sorted(unknown)[:UNKNOWN_MAX], UNKNOWN_CONTENT)
+            folders = self._agent.store.replica_folders
+            for path in sorted(unknown)[:UNKNOWN_MAX]:
+                self.pending[path] = AMONG_REPLICAS if path.startswith(folders) else UNKNOWN_CONTENT
 
     async def _ingest_root(self, until: float, unfinished: bool) -> None:
         """Record the new files in the storage root, and note which are still pending and which contents represent them.

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from node.agent.replica_folders import is_origin
 from node.ingest.sqlite.snapshot import close_between_copies
 from protocol.clock import stamp_ms
 from protocol.names import OWN_FOLDER, PEERS_FOLDER, PRIVATE_FOLDERS, PRIVATE_NAME
@@ -51,7 +52,19 @@ def unknown_content(context: AgentContext) -> set[str]:
             is_known = context.blobstore.place_at(path) or context.ingestor.live.has_assembled(path, status)
             if not (is_known or path.endswith(BYPRODUCTS)):
                 unknown.add(path)
+    for folder in store.replica_folders:
+        unknown.update(_unknown_among_replicas(context, folder))
     return unknown
+
+
+def _unknown_among_replicas(context: AgentContext, folder: str) -> Iterator[str]:
+    """Yield the files of a `replicas` directory that a user has added or changed. No scan ingests them."""
+    for path, status in _files(context, folder):
+        is_known = context.blobstore.knows(path, signature_of(status))
+        if is_known or path.endswith(BYPRODUCTS) or context.ingestor.live.has_assembled(path, status):
+            continue
+        if not (context.store.shared and is_origin(context, path.removeprefix(folder).partition("/")[0])):
+            yield path
 
 
 def rewritten_files(context: AgentContext, compared: set[Place]) -> list[str]:

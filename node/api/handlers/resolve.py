@@ -19,7 +19,7 @@ from node.api.put_source import source_meta
 from node.api.snapshots import is_folder_snapshot, is_plain, newest_record, newest_snapshot, stream_names
 from node.ipc.folder_names import record_name
 from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND, Kind
-from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name
+from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, called, folder_name, kept_name
 from protocol.values import Record
 
 NAMED_MAX = 5  # names in an error message
@@ -93,6 +93,10 @@ class ResolveHandler:
         if below.startswith(f"{PEERS_FOLDER}/"):
             rest = below.removeprefix(f"{PEERS_FOLDER}/")
             names = [rest, *(f"{kind.name}/{rest}" for kind in self._kinds() if kind.namespace == "node")]
+        for kind in self._kinds():
+            if kind.replicas and below.startswith(f"{kind.replicas}/"):
+                names.append(kind.name + below.removeprefix(kind.replicas))
+        names += [kept for name in names if (kept := kept_name(name)) != name]
         expected = self._name_in(watched, below) if watched else ""
         known = [name for name in names if self._newest(name) or self._is_in_folder(name)]
         known = known or [f"{name}/" for name in names if await self._matching(f"{escape(name)}/*", 1)]

@@ -65,7 +65,7 @@ class TakeHandler:
         below = path.relative_to(root).as_posix()
         with suppress(OSError, UnicodeError):
             direct = os.path.realpath(path.parent) == str(path.parent)  # a symlink must not expose other files
-            if direct and not reserved(below) and path.lstat().st_ino == inode:
+            if direct and not reserved(below, self.agent.store.replica_folders) and path.lstat().st_ino == inode:
                 return below, path.is_dir()
         return "", False
 

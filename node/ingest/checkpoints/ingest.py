@@ -118,7 +118,7 @@ class CheckpointIngestor:
             {kind.name: kind.usual_folders for kind in kinds},
             self._mark_of,
             {kind.name: kind.paths for kind in kinds if not (kind.usual_folders or kind.snapshot)},
-            self._ingestor.fleet().replica_folders,
+            self._ingestor.blobstore.store.replica_folders,
         )
         matcher.together = not self._ingestor.without_folders()
         return matcher

@@ -1,0 +1,116 @@
+"""Maintains the directories that kinds name with `replicas`.
+
+The watcher skips them, so a periodic check finds the replicas that were changed. A changed file stays until its
+replacement is ready, and is then set aside. A directory that the hosts file no longer names stays reserved while it has
+other nodes' files, or this node would ingest them as its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from protocol.effects import Report
+from protocol.names import FOLDER_KIND, INDEX_KIND, NODE_PATTERN, SQLITE_SIDECARS, is_folder_path
+from protocol.values import Place
+from storage.blobstore.revalidation import Confidence
+from storage.blobstore.safe_paths import same_file, signature_of
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.directories.replicas import DirectoryReplicas
+    from node.runtime.context import AgentContext
+
+CHECK_SECONDS = 3.0  # between checks, each of which costs one stat per file
+REST_FACTOR = 20  # a slow check is followed by a rest of this many times its duration
+REST_SECONDS_MAX = 600.0
+PLACES_PAGE = 500
+
+
+class ReplicaFolders:
+    """Finds changed replicas, sets them aside, and releases former directories."""
+
+    def __init__(self, context: AgentContext, directories: DirectoryReplicas) -> None:
+        self._context = context
+        self._directories = directories
+        self._blobstore = context.blobstore
+        self._blobstore.on_set_aside = self._log
+        self._blobstore.trees.places.vacate = self._vacate
+
+    async def check_replicas(self) -> None:
+        """Check the directories periodically, until cancelled."""
+        context = self._context
+        while True:
+            began = time.monotonic()
+            if context.store.replica_folders:
+                await self._directories.check_paths()
+            for folder in context.store.replica_folders:
+                await self._check_files(folder)
+                if folder not in context.fleet.replica_folders and await context.in_thread(self._is_drained, folder):
+                    await context.ingestor.watch(released=folder)
+            rest_seconds = REST_FACTOR * (time.monotonic() - began)
+            await asyncio.sleep(min(max(CHECK_SECONDS, rest_seconds), REST_SECONDS_MAX))
+
+    async def _check_files(self, folder: str) -> None:
+        after = folder
+        while after.startswith(folder) and (page := await self._context.manifest.queries.places(after, PLACES_PAGE)):
+            replicas = [place for place in page if place.published and place.path.startswith(folder)]
+            await self._context.in_thread(self._withdraw_changed, replicas)
+            after = page[-1].path
+
+    def _withdraw_changed(self, places: Sequence[Place]) -> None:
+        for place in places:
+            with suppress(OSError, StoreError):
+                status = os.lstat(self._context.store.root / place.path)
+                is_doubtful = is_folder_path(place.path) or not same_file(place, signature_of(status))
+                if is_doubtful and (blob := self._blobstore.revalidator.open(place, Confidence.SAME)):
+                    blob.close()
+
+    def _vacate(self, path: str) -> bool:
+        """Set aside the unrecognized file at a replica's path, if spore owns the directory. Runs in a thread."""
+        context = self._context
+        if not context.fleet.in_replicas_folder(path):
+            return False
+        try:
+            status = os.lstat(context.store.root / path)
+            place = self._blobstore.place_at(path)
+            if context.ingestor.live.has_assembled(path, status) or (place is not None and not place.published):
+                return False
+            if place is not None:  # its hard link may still have the recorded content
+                self._blobstore.revalidator.withdraw_if_present(place, f"{path} was changed")
+            self._blobstore.set_aside(path)
+        except (OSError, StoreError) as error:
+            context.report_from_thread(Report("warning", "not_published", f"could not rebuild {path}: {error}"))
+            return False
+        return True
+
+    def _log(self, path: str, entry: Path) -> None:
+        message = (
+            f"the replica {path} was changed, and will be rebuilt; the changed copy stays in {entry} for seven days, "
+            "while the trash has room; to keep it, move that directory elsewhere and remove the ~ from its file names"
+        )
+        self._context.report_from_thread(Report("warning", "replica_set_aside", message))
+
+    def _is_drained(self, folder: str) -> bool:
+        """Remove the empty directories of other nodes from a former directory. Return whether their files are gone."""
+        context = self._context
+        is_drained = context.store.present(context.file_layer)
+        for top in (context.store.root / folder).glob("*"):
+            if is_origin(context, top.name):
+                for below, _, names in os.walk(top, topdown=False):
+                    is_drained &= all(name.endswith(SQLITE_SIDECARS) for name in names)
+                    with suppress(OSError):
+                        os.rmdir(below)
+        return is_drained
+
+
+def is_origin(context: AgentContext, node: str) -> bool:
+    """Whether a directory is named after a node that has artifacts of a per-node kind. Runs in a thread."""
+    kinds = [kind.name for kind in context.fleet.kinds if kind.namespace == "node"]
+    prefixes = (f"{form}{kind}/{node}" for kind in kinds for form in ("", f"{FOLDER_KIND}/", f"{INDEX_KIND}/"))
+    return bool(NODE_PATTERN.fullmatch(node)) and any(context.manifest.thread_catalog.below(p, 1) for p in prefixes)
