@@ -10,7 +10,7 @@ import asyncio
 import time
 from array import array
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -28,7 +28,7 @@ from protocol.effects import Report
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
 from protocol.names import is_composite
-from protocol.values import Batch, Digest, NodeId, Place, Rows
+from protocol.values import SNAPSHOT_MARK, Batch, Digest, NodeId, Record, Rows
 from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
 
@@ -195,6 +195,13 @@ class EffectExecutor:
             self.context.post(e.Published(effect.op, (), failed))
             return
         self.context.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
+        self._refresh_databases(record for record, _ in outcome.done)
+
+    def _refresh_databases(self, records: Iterable[Record]) -> None:
+        """Update the plain files of the databases among these versions, whose content has arrived or was evicted."""
+        for record in records:
+            if self.replicas is not None and SNAPSHOT_MARK in record.meta:
+                self.replicas.refresh_soon(record.name)
 
     async def _uncount(self, effect: f.Unlink) -> None:
         """Subtract deleted replicas from this node's replica byte count; the next recount may be minutes away."""
@@ -250,7 +257,7 @@ class EffectExecutor:
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
-        places = await self._hand_over_replicas(effect)
+        places = effect.places
         for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped, effect.borrowed):
             self.context.report(Report("warning", "not_removed", message))
         if effect.why:
@@ -260,19 +267,7 @@ class EffectExecutor:
             return
         for place in await self.context.in_thread(self.context.blobstore.missing, named):
             self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
-
-    async def _hand_over_replicas(self, effect: f.Unlink) -> list[Place]:
-        """Leave the replicas of databases to the streams that continue them. Return the files to unlink."""
-        context = self.context
-        places = list(effect.places)
-        if self.replicas is None:
-            return places
-        for place, version in self.replicas.continued(effect.trash, places).items():
-            dropped = Dropped.of(version, context.manifest.versions(version.name))
-            await context.in_thread(context.blobstore.unlink, (), [dropped], [place])  # only copies it to the trash
-            if await context.in_thread(self.replicas.files.take_over, version, place):
-                places.remove(place)
-        return places
+            self._refresh_databases(self.context.manifest.sharers(place.digest))
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.context.manifest.places(digest):

@@ -77,9 +77,9 @@ class ReplicaFolders:
         if not context.fleet.in_replicas_folder(path):
             return False
         try:
-            status = os.lstat(context.store.root / path)
+            os.lstat(context.store.root / path)  # raises if the path cannot be reached
             place = self._blobstore.place_at(path)
-            if context.ingestor.live.has_assembled(path, status) or (place is not None and not place.published):
+            if context.ingestor.live.is_replica(path) or (place is not None and not place.published):
                 return False
             if place is not None:  # its hard link may still have the recorded content
                 self._blobstore.revalidator.withdraw_if_present(place, f"{path} was changed")

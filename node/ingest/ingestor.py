@@ -198,6 +198,7 @@ class Ingestor:
             overwrites=self.overwrites,
         )
         self.watcher.is_assembled = self.live.has_assembled
+        self.watcher.is_replica = self.live.is_replica
         self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         await self.watcher.start()
 

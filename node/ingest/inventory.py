@@ -43,6 +43,7 @@ class InventoryTask:
             ingestor.manifest.thread_catalog,
             self._is_watched,
             self._check_stopping,
+            ingestor.live.is_replica,
         )
 
     async def run(self) -> None:

@@ -41,6 +41,10 @@ class LiveStreams:
         """Whether a file is a replica that was assembled here, and that no user has changed. Thread-safe."""
         return False
 
+    def is_replica(self, path: str) -> bool:
+        """Like `has_assembled`, but read a database whose stat has changed: a reader may have caused that. Blocks."""
+        return False
+
     def newest(self, name: str) -> list[Record]:
         """Return the newest snapshot of a name, or nothing."""
         return []

@@ -79,6 +79,7 @@ class State:
     database: bool = False
     log_identity: FileIdentity | None = None
     at_rest: bool = False
+    is_replica: bool = False  # a database that this node has assembled, and that no user has edited
 
 
 @dataclass(frozen=True, slots=True)

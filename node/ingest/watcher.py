@@ -132,6 +132,7 @@ class Watcher:
         self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
         # Whether a file is a replica that the agent itself writes.
         self.is_assembled: Callable[[str, os.stat_result], bool] = lambda path, status: False
+        self.is_replica: Callable[[str], bool] = lambda path: False  # the same by its content; blocks
         self.on_hidden_write: Callable[[str], None] = lambda path: None  # a known file was closed by a writer
         self.unprotected = Unprotected(self._root, is_known, self.matcher.is_kept, stats_at, self.logs)
         self.unprotected.skip(replica_folders)
@@ -455,7 +456,15 @@ class Watcher:
                         protect_pages(fd)  # it is about to count as closed
                 finally:
                     close_between_copies(fd, status)
-        return states
+        return list(map(self._marked_if_replica, batch, states))
+
+    def _marked_if_replica(
+        self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint
+    ) -> State | Gone | Refused | InCheckpoint:
+        """Mark an assembled database, whose WAL and stat change although no user edits it. Runs in a thread."""
+        if isinstance(state, State) and state.database and self.is_replica(candidate.path):
+            return replace(state, is_replica=True)
+        return state
 
     def _decide(self, candidate: Candidate, state: State | Gone | Refused | InCheckpoint) -> None:
         was_copied_open = self._open.pop(candidate.path, False)
@@ -523,7 +532,7 @@ class Watcher:
         path, mark = candidate.path, state.log_identity
         self.provenance.blocked(path)  # only its snapshots become known, never the file itself
         log_changed = mark is not None and self._log_marks.get(path) != mark
-        if not log_changed and self._is_known(path, state.status):
+        if state.is_replica or (not log_changed and self._is_known(path, state.status)):
             self.provenance.known(path)
             return
         now_seconds = self._clock()

@@ -55,6 +55,7 @@ class LiveFiles(LiveStreams):
         await self._context.in_thread(self.replicas.files.load)
         self._context.ingestor.live = self
         self.replicas.start("replicas")
+        self._context.spawn(self._context.persist(self.replicas.watch_files), permanent="periodic: replica checks")
 
     def close(self) -> None:
         """Shut down all threads without waiting for them."""
@@ -241,6 +242,9 @@ class LiveFiles(LiveStreams):
 
     def has_assembled(self, path: str, status: os.stat_result) -> bool:
         return self.replicas.owns(path, status)
+
+    def is_replica(self, path: str) -> bool:
+        return self.replicas.files.recognizes(path)
 
     def newest(self, name: str) -> list[Record]:
         """Return the index of a name's newest snapshot if it is one of a database or a log, and otherwise nothing."""

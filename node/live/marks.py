@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from protocol.streams.marks import BYTES, CONTENT, is_paged, size_of
-from protocol.values import Record, number_in
+from protocol.values import Record, number_in, text_in
+from storage.segments.format import SQLITE
 
 __all__ = ["BYTES", "CONTENT", "LARGE_MARK", "MODE", "STORE", "is_paged", "mode_of", "size_of"]
 
 MODE = "mode"  # the permission bits of the assembled file
 STORE = "store"  # the beginning of the writer's store id, which tells a replacement machine from its predecessor
-LARGE_MARK = ("large", 1)  # the file has no whole versions, so its holders assemble it
+LARGE_MARK = ("large", 1)  # the file has no whole versions, so only its stream is current
 
 
-def mode_of(index: Record) -> int:
-    """Return the permission bits for a snapshot's file. Other bits, such as setuid, are never taken from a record."""
-    mode = number_in(index.meta, MODE)
+def mode_of(record: Record) -> int:
+    """Return the permission bits for a plain file. Other bits, such as setuid, are never taken from a record."""
+    mode = number_in(record.meta, MODE) if is_paged(record) else record.mode
     return 0o644 if mode is None else mode & 0o777
+
+
+def content_of(record: Record) -> str:
+    """Return whether a plain file is a database or a log. Only the whole versions of databases are assembled."""
+    return text_in(record.meta, CONTENT) if is_paged(record) else SQLITE
+
+
+def file_bytes_of(record: Record) -> int:
+    """Return the size of the file that a snapshot or a whole version describes."""
+    return size_of(record) if is_paged(record) else record.size

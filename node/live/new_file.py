@@ -8,10 +8,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from node.live import plain_file
+from node.live.transactions import JournalTransaction
 from protocol.values import Digest
 from storage.blobstore.file_io import TEMP_FILE_FLAGS
 from storage.segments.assembly import Assembly, runs_of
-from storage.segments.format import Segment
+from storage.segments.format import SQLITE, Segment
 
 
 class NewFile:
@@ -42,18 +43,21 @@ class NewFile:
         plain_file.write_runs(runs_of(segment, pages), self.fd, self._stop)
         self.written[digest] = pages
 
-    def finish(self, assembly: Assembly, digests: Sequence[Digest]) -> None:
+    def finish(self, content: plain_file.Content, digests: Sequence[Digest]) -> int | None:
         """Make the file equal to a snapshot, by writing the pages that it lacks or has from the wrong segment.
 
         `digests` are those of the assembly's blobs, in order. Segments were written in the order of their arrival, so
-        an old version of a page may have overwritten a newer one.
+        an old version of a page may have overwritten a newer one. Returns a database's checksum.
         """
-        self._use_page_size(assembly.description.page_bytes)
-        positions = {digest: position for position, digest in enumerate(digests)}
-        written = [(positions.get(digest), pages) for digest, pages in self.written.items()]
-        assembly.omit(written)
-        plain_file.write_runs(assembly.runs(), self.fd, self._stop)
-        os.ftruncate(self.fd, assembly.size)
+        if isinstance(content, Assembly):
+            self._use_page_size(content.description.page_bytes)
+            positions = {digest: position for position, digest in enumerate(digests)}
+            content.omit([(positions.get(digest), pages) for digest, pages in self.written.items()])
+        plain_file.write_runs(content.runs(), self.fd, self._stop)
+        os.ftruncate(self.fd, content.size)
+        if content.description.content != SQLITE:
+            return None
+        return plain_file.checksum_of(JournalTransaction(self.path, self.fd), self._stop)
 
     def _use_page_size(self, page_bytes: int) -> None:
         """Note the page size. If it has changed, the pages written so far are at wrong offsets and no longer count."""

@@ -1,27 +1,32 @@
-"""Decides which large databases and logs this node assembles from its parts, and when. Runs on the event loop."""
+"""Decides which databases and large logs get a plain file on this node, and when. Runs on the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from functools import cached_property, partial
+from itertools import takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from node.live import marks
 from node.live.arrivals import Arrival, arriving, is_new_part
 from node.live.replica_files import NoUpdate, ReplicaFiles
+from node.live.replica_notes import Note
 from node.runtime.context import AgentContext
-from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, TICK_SECONDS, Assembler
+from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, SWEEP_SECONDS, TICK_SECONDS, Assembler
 from node.streams.writer import ask_all
 from protocol.clock import age_ms
 from protocol.effects import Report
-from protocol.errors import Code, Reason
-from protocol.names import PEERS_FOLDER, InvalidNameError, beside_path, called, is_hidden, publication_path
+from protocol.errors import NO_REASON, Code, Reason
+from protocol.events import ReplicaDeleted
+from protocol.names import InvalidNameError, called, plain_name
 from protocol.retention import live_expiry
 from protocol.streams import pruning
 from protocol.values import SNAPSHOT_MARK, Place, Record, State
 from storage.errors import StoreError
+from storage.segments.format import SQLITE
 
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
 STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
@@ -29,19 +34,65 @@ RECENT_SECONDS = 60  # a stream that has changed this recently is checked often 
 EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
 VACATED_MS = 60_000  # a first file waits this long for the replica of a whole version to leave its path
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
+CHECK_SECONDS = 2.0  # between searches for replicas that a user has changed or deleted
+CHECKED_PER_SECOND = 250  # with more replicas the searches become rarer, so that they take below 1% of a core
+OBSTACLES = {
+    NoUpdate.NO_FREE_PATH: Reason(Code.CONFLICT, "a changed or foreign file has its path; close, move or delete that"),
+    NoUpdate.IN_USE: Reason(Code.FILE_IN_USE, "a program has locked the database; end its transaction or close it"),
+    NoUpdate.CHANGED_BY_USER: Reason(Code.CONFLICT, "a program has changed the replica, so spore builds a new one"),
+}
+
+
+class ReplicaState(NamedTuple):
+    """A name's plain file, the timestamp of the record that it has, and why its last update failed."""
+
+    path: str | None
+    hlc: int
+    obstacle: Reason
 
 
 class Replicas(Assembler):
-    """Keeps a plain file of each large database and log whose parts this node holds."""
+    """Keeps one plain file of each database and large log, from the newest snapshot or version that this node holds."""
 
     def __init__(self, context: AgentContext) -> None:
         super().__init__(context)
         self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
+        self._obstacles: dict[str, Reason] = {}
 
     @cached_property
     def files(self) -> ReplicaFiles:
         """The replicas on disk, which all threads share."""
-        return ReplicaFiles(self._context.blobstore, lambda: self._context.ingestor.stopping)
+        context = self._context
+        files = ReplicaFiles(context.blobstore, lambda: context.ingestor.stopping, lambda: context.fleet)
+        files.on_deleted = lambda note: context.post_from_thread(ReplicaDeleted(note.stream, note.hlc))
+        return files
+
+    def state_of(self, name: str) -> ReplicaState:
+        """Return what is known about a name's plain file, without reading the disk."""
+        obstacle = self.trouble_of(name) or self._obstacles.get(name, NO_REASON)
+        if note := self.files.notes.get(name):
+            return ReplicaState(note.path, note.hlc, obstacle)
+        if ordinary := self._ordinary_replica(name):
+            version, place = ordinary
+            return ReplicaState(place.path, version.hlc, obstacle)
+        return ReplicaState(None, 0, obstacle)
+
+    async def watch_files(self) -> None:
+        """Find the replicas that need work although no record has arrived, until cancelled."""
+        context = self._context
+        config_hash = ""
+        listed_at = 0.0
+        while True:
+            names: list[str] = []
+            if config_hash != context.fleet.hash or context.loop.time() - listed_at > SWEEP_SECONDS:
+                config_hash = context.fleet.hash
+                listed_at = context.loop.time()
+                names += [*self.files.notes, *await context.manifest.queries.held_databases()]
+            if self.files.notes or context.store.shared:
+                names += await asyncio.to_thread(self.files.needing_attention)
+            for name in names:
+                self.refresh_soon(name)
+            await asyncio.sleep(max(CHECK_SECONDS, len(self.files.notes) / CHECKED_PER_SECOND))
 
     def owns(self, path: str, status: os.stat_result) -> bool:
         """Whether a file is a replica that this node has assembled, and no user has changed. Thread-safe."""
@@ -56,64 +107,111 @@ class Replicas(Assembler):
         return self._arrivals
 
     def _concerns(self, record: Record) -> bool:
-        """Whether a new record may call for a first replica: it is a part or a snapshot of a large live file."""
-        return is_new_part(record) or (marks.LARGE_MARK in record.meta and marks.is_paged(record))
+        """Whether a new record may call for a first replica: it is a part or a snapshot of a live file."""
+        return is_new_part(record) or marks.is_paged(record) or SNAPSHOT_MARK in record.meta
 
     async def _refresh(self, stream: str) -> float:
-        """Create, update or remove a stream's replica. Return the seconds until the next attempt.
-
-        A replica that is no longer needed goes to the trash if its name has no snapshot and no whole version left,
-        because it may then be the last copy. Otherwise it is deleted.
-        """
+        """Create, update or remove a name's replica. Return the seconds until the next attempt."""
         core = self._context.core
         snapshots = [index for index in core.streams.snapshots(stream) if marks.is_paged(index)]
-        whole = core.ctx.current(stream)
-        if whole is not None and whole.state is not State.LIVE:
-            whole = None
+        versions = self._live_versions(stream)
+        whole = versions[0] if versions else None
         if snapshots and await self._delete_if_expired(snapshots[0]):
             snapshots = []
-        if self._needs_replica(snapshots, whole):
-            return await self._update(stream, snapshots, whole)
-        # On a shared root, only the node that fetches for the store changes the replica.
-        if stream in self.files.notes and core.policy.receives_for_store():
-            may_be_last_copy = not snapshots and whole is None
-            await self._remove(stream, to_trash=may_be_last_copy)
+        sources = self._sources(snapshots, versions)
+        if not core.policy.receives_for_store():  # on a shared root, only the node that fetches changes the replica
+            return await self._build_first_file(stream, whole)
+        if sources:
+            return await self._update(stream, sources, whole)
+        self._obstacles.pop(stream, None)
+        if note := self.files.notes.get(stream):
+            await self._remove(stream, to_trash=not (snapshots or versions) and self._may_be_last_copy(note))
         return await self._build_first_file(stream, whole)
 
-    def _needs_replica(self, snapshots: list[Record], whole: Record | None) -> bool:
-        """Whether this node should have a stream's plain file: it holds the stream, and no whole version serves.
+    def _may_be_last_copy(self, note: Note) -> bool:
+        """Whether the trash needs the replica of a name that is gone. It gets a deleted whole version in any case."""
+        return not (note.is_whole and self._context.core.ctx.current(note.stream))
 
-        A small file has whole versions, and a whole version that is newer than all snapshots has replaced the stream.
+    def _live_versions(self, name: str) -> list[Record]:
+        """Return a name's whole versions since its last deletion, newest first."""
+        return list(takewhile(lambda version: version.state is State.LIVE, self._context.core.ctx.versions(name)))
+
+    def _sources(self, snapshots: list[Record], versions: list[Record]) -> list[Record]:
+        """Return the records from which this node should build a name's plain file, newest first.
+
+        There are none if the name has an ordinary replica, as a small log does. A kept copy of a replaced file gets a
+        plain file only on the nodes that want it. On a busy stream, the newest snapshots may still be arriving.
         """
-        if not snapshots:
-            return False
-        newest = snapshots[0]
-        if whole is not None and whole.order >= newest.order:
-            return False
-        return marks.LARGE_MARK in newest.meta and self._is_holder(snapshots)
+        policy = self._context.core.policy
+        records = sorted([*snapshots[:SNAPSHOTS_TRIED], *versions], key=lambda record: record.order, reverse=True)
+        if not records or not self._is_holder(records):
+            return []
+        newest = records[0]
+        if marks.LARGE_MARK not in newest.meta:
+            if versions and not policy.is_assembled(versions[0]):
+                return []
+            is_kept_copy = not versions or versions[0].conflict_of
+            if is_kept_copy and not policy.wants(newest):
+                return []
+        usable = (record for record in records if marks.is_paged(record) or policy.is_assembled(record))
+        return [record for record in usable if not policy.was_cleaned_up(record)]
 
-    async def _update(self, stream: str, snapshots: list[Record], whole: Record | None) -> float:
-        """Bring a replica to the newest snapshot whose parts are all here. Return the seconds to the next attempt.
-
-        On a busy stream the very newest may still be arriving, so waiting for it would leave the replica stale.
-        """
-        newest = snapshots[0]
+    async def _update(self, stream: str, sources: list[Record], whole: Record | None) -> float:
+        """Bring a replica to the newest source whose content is here. Return the seconds to the next attempt."""
+        newest = sources[0]
         note = self.files.notes.get(stream)
         if note is not None and note.hlc > newest.hlc:  # a user has deleted the snapshot that the file has
             await self._remove(stream, to_trash=True)
-        records = self._newest_held(snapshots)
-        was_updated = False
-        if records is not None:
-            result = await self._in_thread(self.updater(records))
-            was_updated = isinstance(result, Path)
-        is_up_to_date = was_updated and records is not None and records[-1] == newest
-        if not is_up_to_date:
-            self._stale.add(stream)  # so that the attempt is repeated even without a new record
+        records = self._newest_held(sources)
+        result = await self._apply(stream, records)
+        self._obstacles.pop(stream, None)
+        if isinstance(result, NoUpdate) and result in OBSTACLES:
+            self._obstacles[stream] = OBSTACLES[result]
+        # The arrival of a whole version's content starts an attempt, but that of a snapshot's parts does not.
+        awaits_parts = marks.is_paged(newest) and (records is None or records[-1] != newest)
+        if awaits_parts or (records and isinstance(result, NoUpdate)):
+            self._stale.add(stream)
         first_file_seconds = await self._build_first_file(stream, whole)
-        if not was_updated and stream not in self.files.notes:
+        if records is None and not awaits_parts:
+            return 0.0
+        if stream not in self.files.notes:
             is_recent = age_ms(newest.hlc, self._context.now_ms()) < RECENT_SECONDS * 1000
             return min(first_file_seconds, WANTED_SECONDS if is_recent else HELD_SECONDS)
         return self._update_interval(newest)
+
+    async def _apply(self, stream: str, records: list[Record] | None) -> Path | NoUpdate:
+        """Update a replica to these records in a thread. Without records, only verify it."""
+        if records is None:
+            return await self._in_thread(partial(self.files.verify, stream))
+        newest = records[-1]
+        ordinary = None if stream in self.files.notes else self._ordinary_replica(stream)
+        if ordinary is not None and marks.content_of(newest) == SQLITE:
+            version, place = ordinary
+            is_intact = await self._in_thread(partial(self._is_intact, place))
+            if is_intact and version.order >= newest.order and place.path in self._candidate_paths(newest):
+                return self._context.store.root / place.path  # a finished database needs no second file
+            if is_intact:
+                await self._in_thread(partial(self.files.take_over, version, place))
+        return await self._in_thread(self.updater(records))
+
+    def _is_intact(self, place: Place) -> bool:
+        """Whether an ordinary replica still has its version. If not, it stops counting as a copy. Blocks."""
+        blob = self._context.blobstore.revalidator.open(place)
+        if blob is not None:
+            blob.close()
+        return blob is not None
+
+    def _ordinary_replica(self, name: str) -> tuple[Record, Place] | None:
+        """Return the oldest version of a name whose stored copy is at the name's path, with that copy.
+
+        Releases up to 0.5.0 stored small databases in this way, and so does a kind without `snapshot` for a closed one.
+        """
+        ending = "/" + name.partition("/")[2]
+        for version in reversed(self._live_versions(name)):
+            for place in self._context.core.ctx.places(version.digest):
+                if place.published and not place.private and f"/{place.path}".endswith(ending):
+                    return version, place
+        return None
 
     def _update_interval(self, newest: Record) -> float:
         """Return the seconds between updates of a replica: few if this node wants the file, more on a mere holder."""
@@ -122,16 +220,20 @@ class Replicas(Assembler):
             return WANTED_SECONDS
         return min(HELD_SECONDS, context.fleet.routing_for(context.node).auto_sync_interval_seconds)
 
-    def _newest_held(self, snapshots: list[Record]) -> list[Record] | None:
-        """Return the records of the newest snapshot whose parts are all here. Only the first few are tried."""
-        for index in snapshots[:SNAPSHOTS_TRIED]:
-            if records := self.held(index):
-                return records
+    def _newest_held(self, sources: list[Record]) -> list[Record] | None:
+        """Return the records of the newest snapshot or whole version whose content is all here."""
+        for source in sources:
+            if marks.is_paged(source):
+                if records := self.held(source):
+                    return records
+            elif self._context.core.backlog.has_bytes(source.digest):
+                return [source]
         return None
 
     async def _remove(self, stream: str, *, to_trash: bool) -> None:
         """Delete a stream's replica or move it to the trash, in a thread. A file that a user has changed stays."""
-        await self._in_thread(partial(self.files.remove, stream, to_trash=to_trash))
+        if await self._in_thread(partial(self.files.remove, stream, to_trash=to_trash)) is NoUpdate.IN_USE:
+            self._stale.add(stream)
 
     async def _delete_if_expired(self, newest: Record) -> bool:
         """Delete a stream on all nodes if it has been unchanged for its kind's `expire_after`. Return whether it was.
@@ -153,24 +255,6 @@ class Replicas(Assembler):
         return True
 
     # --- first files ---
-
-    def continued(self, dropped: Sequence[Record], places: Sequence[Place]) -> dict[Place, Record]:
-        """Return the replicas of these dropped versions at whose paths a stream's replica will follow.
-
-        Such a path must never be vacant: a program that opened it would fail, and would create an empty database there.
-        """
-        core = self._context.core
-        continued = {}
-        for version in dropped:
-            if SNAPSHOT_MARK not in version.meta:
-                continue
-            snapshots = core.streams.snapshots(version.name)
-            if not self._needs_replica(snapshots, version):
-                continue
-            place = core.ctx.place(self.normal_path(snapshots[0]) or "")
-            if place is not None and place in places and place.published and place.digest == version.digest:
-                continued[place] = version
-        return continued
 
     async def _build_first_file(self, stream: str, whole: Record | None) -> float:
         """Write the segments that have arrived into a temp file, so that the first replica is ready sooner.
@@ -197,7 +281,7 @@ class Replicas(Assembler):
             return HELD_SECONDS
         stated_size = max(map(marks.size_of, records))  # only an index states one
         size = stated_size or sum(record.size for record in records)
-        paths = [path for path in (self.normal_path(records[0]), beside_path(stream)) if path]
+        paths = self._possible_paths(records[0])
         can_continue = await self._in_thread(partial(self.files.extend_first_file, stream, segments, size, paths))
         arrival.is_given_up = not can_continue
         self._stale.add(stream)  # so that the attempt is repeated even without a new record
@@ -229,47 +313,48 @@ class Replicas(Assembler):
         If this node keeps no replica of the file, the call does nothing and returns NOT_KEPT. The decision needs the
         event loop, whereas the update runs in a thread, for a refresh or before a query.
         """
-        index = records[-1]
-        is_large = marks.LARGE_MARK in index.meta
-        if not (is_large and self._is_holder([index]) and self._context.core.policy.receives_for_store()):
+        newest = records[-1]
+        policy = self._context.core.policy
+        paths = self._candidate_paths(newest)
+        is_kept = self._is_holder([newest]) and policy.receives_for_store() and not policy.was_cleaned_up(newest)
+        if not (paths and is_kept):
             return lambda: NoUpdate.NOT_KEPT
-        return partial(self.files.update, records, self._candidate_paths(index))
+        return partial(self.files.update, records, paths, is_wanted=policy.wants(newest))
 
-    def normal_path(self, index: Record) -> str | None:
-        """Return the path that a stream's name maps to, or None if this node must not assemble the file there.
+    def normal_path(self, record: Record) -> str | None:
+        """Return the path at which a user expects a replica, or None if this node must not assemble the file there."""
+        paths = self._possible_paths(record)
+        return paths[0] if paths and paths[0] == self._context.core.policy.plain_path(record) else None
 
-        This is where a user expects the replica. Without such a path, it is assembled below `peers/`.
-        """
+    def _possible_paths(self, record: Record) -> list[str]:
+        """Return the paths at which a replica may be, best first: the normal one, and perhaps one below `peers/`."""
         context = self._context
-        kind = context.fleet.kind(index.kind)
-        is_per_node = kind is not None and kind.namespace == "node"
+        if context.core.ctx.writer(record.origin) == context.core.ctx.writer(context.node):
+            return []  # this root has the live file itself
         try:
-            path = publication_path(called(index.name), index.origin, context.node, is_per_node)
+            normal = context.core.policy.plain_path(record)
         except InvalidNameError:
-            return None
-        if context.core.ctx.writer(index.origin) == context.core.ctx.writer(context.node):
-            return None  # that is the path of the live file itself
-        if is_hidden(path):
-            return None  # programs may read a dotfile without being asked
-        is_watched = not path.startswith(f"{PEERS_FOLDER}/")
-        if is_watched and context.store.shared:
-            return None  # the other nodes of a shared root would ingest it
-        return path
+            return []
+        name = plain_name(record.name, record.conflict_of)
+        paths = context.fleet.possible_paths(name, record.origin, context.node, normal)
+        if context.store.shared:  # its other nodes would ingest a file anywhere else
+            return list(filter(context.fleet.is_for_replicas, paths))
+        return paths
 
     async def place_at(self, stream: str, path: str) -> None:
         """Assemble a pinned stream's replica at its normal path, which must be free, once its parts have arrived.
 
-        A replica at another path is deleted first, because a stream has only one. Raises StoreError after a timeout.
+        Raises StoreError after a timeout.
         """
         until = self._context.loop.time() + PLACE_SECONDS_MAX
         while True:
-            note = self.files.notes.get(stream)
-            if note is not None and note.path != path:
-                await self._remove(stream, to_trash=False)
-            records = self._newest_held(self._context.core.streams.snapshots(stream))
+            snapshots = self._context.core.streams.snapshots(stream)
+            records = self._newest_held(self._sources(snapshots, self._live_versions(stream)))
             if records:
-                placed = await self._in_thread(partial(self.files.update, records, [path]))
-                if placed == self._context.store.root / path:
+                await self._apply(stream, records)
+                if self.state_of(stream).path != path:
+                    await self._in_thread(partial(self.files.update, records, [path], is_wanted=True))
+                if self.state_of(stream).path == path:
                     return
             if self._context.loop.time() > until:
                 raise StoreError(Reason(Code.TIMEOUT, f"{stream} is pinned here, but is not at {path} yet"))
@@ -278,12 +363,12 @@ class Replicas(Assembler):
     def _candidate_paths(self, index: Record) -> list[str]:
         """Return the paths for a new replica, best first: the normal one, and one below `peers/` if that is taken.
 
-        If the normal path will soon be free, it is the only candidate, because a replica stays where it was created.
+        If the normal path will soon be free, it is the only candidate, so that the replica need not move later.
         """
         normal = self.normal_path(index)
-        if normal and self._is_being_vacated(normal, index):
+        if normal and called(index.name) not in self.files.notes and self._is_being_vacated(normal, index):
             return [normal]
-        return [path for path in (normal, beside_path(called(index.name))) if path]
+        return self._possible_paths(index)
 
     def _is_being_vacated(self, path: str, index: Record) -> bool:
         """Whether the replica of a whole version may be at a path, and will soon be deleted in favor of the stream.

@@ -14,10 +14,10 @@ from node.ingest.sqlite.snapshot import SnapshotStoppedError
 from node.runtime.context import AgentContext
 from protocol.composites import retired_epoch
 from protocol.effects import Report
-from protocol.errors import SporeError
+from protocol.errors import NO_REASON, Reason, SporeError, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called
-from protocol.values import Batch, Record
+from protocol.values import SNAPSHOT_MARK, Batch, Record
 
 HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
 TICK_SECONDS = 0.25
@@ -39,7 +39,7 @@ class Assembler(ABC):
         self._stale: set[str] = set()
         self._running: set[str] = set()
         self._due_at: dict[str, float] = {}
-        self._troubles: dict[str, tuple[str, int]] = {}  # the last failure, and how many there were in a row
+        self._troubles: dict[str, tuple[Reason, int]] = {}  # the last failure, and how many there were in a row
         self._wake = asyncio.Event()
         self._threads = ThreadPoolExecutor(THREADS, "replicas")
 
@@ -83,13 +83,29 @@ class Assembler(ABC):
 
     def on_committed(self, batches: Iterable[Batch]) -> None:
         built = self._built()
-        for record in (record for batch in batches for record in batch.rows.records):
-            if not (built or record.name.startswith("spore")):  # most records, on most nodes
-                continue
-            stream = (retired_epoch(record.name) or (called(record.name),))[0]
-            if stream in built or self._concerns(record):
-                self._stale.add(stream)
-                self._wake.set()
+        cleanups = self._context.core.policy.cleanups
+        for batch in batches:
+            for record in batch.rows.records:
+                if not (built or record.name.startswith("spore") or SNAPSHOT_MARK in record.meta):
+                    continue  # most records, on most nodes
+                stream = (retired_epoch(record.name) or (called(record.name),))[0]
+                if stream in built or self._concerns(record):
+                    self.refresh_soon(stream)
+                elif cleaned := cleanups.name_in(record):
+                    self.refresh_soon(cleaned)
+            for key in batch.forget_records:
+                if key.name in built:
+                    self.refresh_soon(key.name)
+
+    def refresh_soon(self, stream: str) -> None:
+        """Schedule an attempt to create, update or remove a replica."""
+        self._stale.add(stream)
+        self._wake.set()
+
+    def trouble_of(self, stream: str) -> Reason:
+        """Return the error of the last attempt, if that failed."""
+        reason, _ = self._troubles.get(stream, (NO_REASON, 0))
+        return reason
 
     async def run(self) -> None:
         """Update the replicas as they become due, until cancelled."""
@@ -125,8 +141,8 @@ class Assembler(ABC):
             seconds = await self._refresh(stream)
             self._troubles.pop(stream, None)
         except SporeError as error:
-            last, failures = self._troubles.get(stream, ("", 0))
-            self._troubles[stream] = str(error), failures + 1
+            last, failures = self._troubles.get(stream, (NO_REASON, 0))
+            self._troubles[stream] = reason_of(error), failures + 1
             if failures < self.retries_max:
                 self._stale.add(stream)
             if last != str(error) and not self._context.ingestor.stopping:

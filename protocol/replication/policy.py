@@ -170,7 +170,18 @@ class Policy:
             return None
         if record.origin == self.ctx.node and (is_snapshot(kind, record) or _has_live_path(record)):
             return None  # the path belongs to the live database, the symlink or the open file
-        return self.plain_path(record)
+        return None if self.is_assembled(record) else self.plain_path(record)
+
+    def is_assembled(self, record: Record) -> bool:
+        """Whether a whole version is stored privately, while the agent keeps a separate plain file of it up to date.
+
+        That holds for another writer's database, because even a program that only reads one may write to its file.
+        The exception is a cluster-wide name on a shared root, whose other nodes would ingest an assembled file.
+        """
+        if SNAPSHOT_MARK not in record.meta or self.ctx.writer(record.origin) == self.ctx.writer(self.ctx.node):
+            return False
+        kind = self.ctx.kind(record.name)
+        return kind is not None and (kind.namespace == "node" or not self.ctx.host.nfs_group)
 
     def plain_path(self, record: Record) -> str:
         """Return the path at which programs on this node expect the file of a version or a snapshot.

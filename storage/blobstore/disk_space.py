@@ -185,6 +185,16 @@ class DiskSpace:
         with self._lock:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
 
+    def make_room_for_file(self, size_bytes: int) -> bool:
+        """Evict trash for a plain file, and return whether that fits below the cap. `max_bytes` counts only copies."""
+        with self._lock:
+            usage = self._measure([size_bytes])
+            if usage is None or self._trouble:
+                return False
+            used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
+            cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
+            return used_bytes <= min(cap_bytes, usage.total_bytes - self._limits.min_free_bytes)
+
     def set_limits(self, limits: DiskLimits) -> None:
         self._limits = limits  # one reference, so the event loop need not wait for the lock
 

@@ -67,6 +67,7 @@ class Inventory:
     records: Records
     is_watched: Callable[[str], bool]
     pace: Pace
+    is_assembled: Callable[[str], bool] = lambda path: False  # such a file changes in place, so it is no copy
     unknown: int = 0  # entries of the last scan that a record which arrives later might explain
     unknown_private: int = 0  # those of them in `.spore/`
     _unattached: set[str] = field(default_factory=set)  # links whose replica this scan has not found yet
@@ -138,6 +139,8 @@ class Inventory:
                 self.links.protect(place)
             if link.name in self._unattached and _is_link_of(link, place):
                 self._unattached.discard(link.name)
+            return
+        if self.is_assembled(path):
             return
         self.unknown += 1
         linked, watched = link.name in self._unattached, self.is_watched(path)

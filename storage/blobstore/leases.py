@@ -55,3 +55,18 @@ def writer_of(descriptor: int) -> OpenState:
             return OpenState.PRESENT
         protect_pages(descriptor)
     return OpenState.UNKNOWN if file_system == FUSE else OpenState.NONE
+
+
+def hold_back_openers(descriptor: int) -> bool:
+    """Take a write lease, so that programs which open the file wait until the descriptor is closed (fcntl(2)).
+
+    Returns False if the file is known to be open elsewhere. Where leases are unavailable, it only returns True.
+    """
+    if sys.platform != "linux":
+        return True
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # as in `writer_of`
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError as error:
+        return error.errno != errno.EAGAIN or file_system_of(descriptor) in NEEDS_DELEGATION
+    return True

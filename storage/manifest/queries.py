@@ -20,7 +20,7 @@ import aiosqlite
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, PART_KIND, PEERS_FOLDER, folder_name, is_folder
 from protocol.replication.conflicts import UNTIL
-from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, NodeId, Place, Record
+from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, SNAPSHOT_MARK, Digest, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
     PLACE_COLUMNS,
@@ -67,6 +67,10 @@ _HELD_FOR_OTHERS = (
     "WHERE p.digest >= ? AND p.digest < ? AND NOT EXISTS "
     f"(SELECT 1 FROM records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0 AND r.origin = ?) "
     "GROUP BY p.digest)"
+)
+_HELD_DATABASES = (  # searches the MessagePack bytes for the mark
+    f"SELECT DISTINCT name FROM records AS r WHERE state = 0 AND instr(meta, X'{pack_value(SNAPSHOT_MARK).hex()}') "
+    "AND EXISTS (SELECT 1 FROM places AS p WHERE p.digest = r.digest)"
 )
 _SIBLINGS = (  # searches the MessagePack bytes for the field's key
     "SELECT count(*), coalesce(sum(size), 0) FROM records "
@@ -224,6 +228,10 @@ class Queries:
     async def held(self) -> tuple[int, int]:
         """Return the number and total size of the distinct digests in the local store."""
         return await self._sum(_HELD)
+
+    async def held_databases(self) -> list[str]:
+        """Return the names of the databases of which this node stores a whole version."""
+        return [str(row[0]) for row in await self._rows(_HELD_DATABASES)]
 
     async def siblings(self) -> tuple[int, int]:
         """Return the number and total size of the conflict copies, without the versions kept after a shrink."""

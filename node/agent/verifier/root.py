@@ -48,8 +48,8 @@ def unknown_content(context: AgentContext) -> set[str]:
                 if is_ours and not context.blobstore.trees.places.of(bytes.fromhex(digest)):
                     unknown.add(f"{folder}/{parsed[0]}")
     if not store.shared:
-        for path, status in _files(context, f"{PEERS_FOLDER}/"):
-            is_known = context.blobstore.place_at(path) or context.ingestor.live.has_assembled(path, status)
+        for path, _ in _files(context, f"{PEERS_FOLDER}/"):
+            is_known = context.blobstore.place_at(path) or context.ingestor.live.is_replica(path)
             if not (is_known or path.endswith(BYPRODUCTS)):
                 unknown.add(path)
     for folder in store.replica_folders:
@@ -61,7 +61,7 @@ def _unknown_among_replicas(context: AgentContext, folder: str) -> Iterator[str]
     """Yield the files of a `replicas` directory that a user has added or changed. No scan ingests them."""
     for path, status in _files(context, folder):
         is_known = context.blobstore.knows(path, signature_of(status))
-        if is_known or path.endswith(BYPRODUCTS) or context.ingestor.live.has_assembled(path, status):
+        if is_known or path.endswith(BYPRODUCTS) or context.ingestor.live.is_replica(path):
             continue
         if not (context.store.shared and is_origin(context, path.removeprefix(folder).partition("/")[0])):
             yield path

@@ -84,7 +84,7 @@ class ConflictHandler:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
         name = name if self.agent.core.ctx.excluded else await self.directories.as_archive(name)
         record = newest_file(self.agent, name)
-        if marks.is_paged(record):
+        if marks.is_paged(record) or self.agent.core.policy.is_assembled(record):
             return await self._follow_stream(name, record)
         path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
@@ -97,19 +97,24 @@ class ConflictHandler:
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
 
     async def _follow_stream(self, name: str, index: Record) -> r.Here:
-        """Pin a large database or log here, and wait until its plain file is at its normal path."""
+        """Pin a database or a large log here, and wait until its plain file is at its normal path."""
         agent, replicas = self.agent, self.agent.live.replicas
         path, aside = replicas.normal_path(index), ""
         if path is None or agent.core.ctx.excluded:
             raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
         await ask_core(agent, lambda number: e.Declare(number, pin_name(agent.node, name), (("pinned", 1),)))
-        segments = Segments(agent, index)
-        await segments.open()  # fails, before the user's file is touched, if a part cannot be fetched
-        segments.close()
+        # Both ways fail, before the user's file is touched, if the content cannot be fetched.
+        if marks.is_paged(index):
+            segments = Segments(agent, index)
+            await segments.open()
+            segments.close()
+        elif not agent.core.ctx.holds(index.digest):
+            await ask_core(agent, lambda number: e.Want(number, index))
+        await asyncio.to_thread(replicas.files.recognizes, path)
         status = await asyncio.to_thread(_status, agent.store.root / path)
-        if status is not None and not replicas.owns(path, status):
+        if status is not None and replicas.state_of(name).path != path:
             aside = await self._set_aside(replace(index, name=name), path)
-            await self._remove_saved(path, aside, status)
+            await self._remove_saved(path, aside or name, status)
         try:
             await replicas.place_at(name, path)
         except StoreError as error:

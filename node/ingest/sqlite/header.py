@@ -15,6 +15,7 @@ SIZE_IN_PAGES = slice(28, 32)
 FREE_PAGES = slice(36, 40)
 SCHEMA_COOKIE = slice(40, 44)  # connections parse the schema again when it changes
 VALID_FOR = slice(92, 96)  # the change counter at the time when SIZE_IN_PAGES was written
+SQLITE_VERSION = slice(96, 100)  # of the library that last advanced the change counter
 WAL_FORMAT = 2
 
 

@@ -34,7 +34,7 @@ def holder(fd: int, lock: LockRange) -> tuple[int, int]:
 
     This asks which lock would block a write lock, because every lock does.
     """
-    answer = fcntl.fcntl(fd, F_OFD_GETLK, _write_lock_request(lock))
+    answer = fcntl.fcntl(fd, F_OFD_GETLK, _request(fcntl.F_WRLCK, lock))
     kind, _, _, _, process = _FLOCK.unpack(answer)
     return kind, process
 
@@ -64,21 +64,29 @@ def is_known_locked(fd: int, lock: LockRange) -> bool:
     return kind != fcntl.F_UNLCK
 
 
-def try_lock(fd: int, lock: LockRange) -> bool:
-    """Lock a range for writing until the descriptor is closed. Return False at once if somebody else has locked it.
+def try_lock(fd: int, lock: LockRange, *, shared: bool = False) -> bool:
+    """Lock a range until the descriptor is closed. Return False at once if somebody else has a conflicting lock.
 
     A holder takes SQLite's own locks in this way, so that its update of a replica excludes a user's connections.
     """
     try:
         if AVAILABLE:
-            fcntl.fcntl(fd, F_OFD_SETLK, _write_lock_request(lock))
+            fcntl.fcntl(fd, F_OFD_SETLK, _request(fcntl.F_RDLCK if shared else fcntl.F_WRLCK, lock))
         else:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, lock.length, lock.start)
+            fcntl.lockf(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, lock.length, lock.start)
     except (BlockingIOError, PermissionError):
         return False
     return True
 
 
-def _write_lock_request(lock: LockRange) -> bytes:
-    """Return the `struct flock` for a write lock on a range. Open file description locks require a process id of 0."""
-    return _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, lock.start, lock.length, 0)
+def unlock(fd: int, lock: LockRange) -> None:
+    """Release a lock that `try_lock` has taken."""
+    if AVAILABLE:
+        fcntl.fcntl(fd, F_OFD_SETLK, _request(fcntl.F_UNLCK, lock))
+    else:
+        fcntl.lockf(fd, fcntl.LOCK_UN, lock.length, lock.start)
+
+
+def _request(kind: int, lock: LockRange) -> bytes:
+    """Return the `struct flock` for a lock on a range. Open file description locks require a process id of 0."""
+    return _FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)

@@ -48,8 +48,7 @@ class Header:
         if magic & ~1 != MAGIC or version != VERSION or page_bytes not in PAGE_SIZES:
             return None
         order = ">" if magic & 1 else "<"
-        checked_words = struct.unpack(f"{order}6I", raw[:24])
-        if _checksum(checked_words) != (first, second):
+        if checksum_of(raw[:24], order) != (first, second):
             return None
         return Header(page_bytes, salts, (first, second), order)
 
@@ -105,14 +104,14 @@ def _frame_words(raw: bytes, header: Header, order: str) -> np.ndarray:
     return np.frombuffer(raw, f"{order}u4", frames * words_per_frame).reshape(frames, words_per_frame)
 
 
-def _checksum(words: tuple[int, ...]) -> Checksum:
-    """Return the WAL checksum of an even number of words (fileformat2.html, section 4.2)."""
-    first = 0
-    second = 0
-    for at in range(0, len(words), 2):
-        first = (first + words[at] + second) & WORD_MASK
-        second = (second + words[at + 1] + first) & WORD_MASK
-    return first, second
+def checksum_of(raw: bytes, order: str, previous: Checksum = (0, 0)) -> Checksum:
+    """Continue the WAL checksum over an even number of words in this byte order (fileformat2.html, section 4.2)."""
+    words = np.frombuffer(raw, f"{order}u4")
+    weights = _checksum_weights(len(words))
+    largest, middle, smallest = weights[:3].tolist()
+    first = int(words @ weights[2:]) + previous[0] * smallest + previous[1] * middle
+    second = int(words @ weights[1:-1]) + previous[0] * middle + previous[1] * largest
+    return first & WORD_MASK, second & WORD_MASK
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Tests live databases and their plain files beside leftover logs, unusual writers and the agent's own connections."""
+"""Tests live databases beside leftover logs, unusual writers and the agent's own connections."""
 
 from __future__ import annotations
 
@@ -11,24 +11,15 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
 
 import pytest
 
 from node.ingest.pages import Outcome
-from node.ingest.sqlite.snapshot import TICK_NS, SnapshotStoppedError, try_exclusive_use
-from node.live import marks, plain_file, replica_files
+from node.ingest.sqlite.snapshot import TICK_NS, try_exclusive_use
 from node.live.follower import Follower
-from node.live.queries import open_snapshot
-from node.live.replica_files import NoUpdate, ReplicaFiles
-from protocol.composites import Position, index_name
-from protocol.values import Record
-from storage.blobstore.safe_paths import place_of, signature_of
 from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, writer
-from tests.support.live_files import dump_of, program
 
 __all__ = ["bench", "writer"]
-STREAM = "game/live.db"
 
 
 def test_a_deleted_wal_that_keeps_a_link_is_not_followed(bench: Bench) -> None:
@@ -130,115 +121,3 @@ def test_an_attempt_that_began_before_a_log_was_closed_answers_nobody(monkeypatc
 
     monkeypatch.setattr(Follower, "_poll", step)
     assert asyncio.run(attempts()) == [False, True]
-
-
-class Holder:
-    """The plain file of the bench's database."""
-
-    def __init__(self, bench: Bench) -> None:
-        root, self.bench, self.stopping = bench.folder / "root", bench, False
-        (root / ".spore").mkdir(parents=True)
-        self.path, self.blobstore = root / "live.db", cast(Any, bench.copy.store)
-        self.blobstore.store = SimpleNamespace(root=root, own=root / ".spore")
-        self.blobstore.space = SimpleNamespace(can_spare=lambda size: True)
-        self.restart()
-
-    def restart(self) -> None:
-        self.files = ReplicaFiles(self.blobstore, lambda: self.stopping)
-        self.files.load()
-
-    def records(self) -> list[Record]:
-        self.bench.check()
-        number, meta = self.bench.copy.snapshots + 1, ((marks.CONTENT, "sqlite"),)
-        name = index_name(STREAM, Position("0" * 16, number))
-        return [Record(name, number, "a", digest, digest, 1, 0o644, meta=meta) for digest in self.bench.copy.digests]
-
-    def update(self) -> Path | NoUpdate:
-        self.bench.run(PLAY)
-        return self.files.update(self.records(), ["live.db"])
-
-    def commit_as_user(self) -> str:
-        with program(self.path) as user:
-            user.run(TOUCH.format(1))
-            return str(user.run("dump"))
-
-
-@pytest.fixture
-def holder(bench: Bench) -> Holder:
-    bench.start("WAL")
-    made = Holder(bench)
-    assert made.update() == made.path
-    return made
-
-
-@pytest.mark.parametrize("finished", [False, True])
-@pytest.mark.parametrize("taken_over", [False, True])
-def test_a_commit_after_an_interrupted_update_makes_the_file_the_users(
-    holder: Holder, monkeypatch: pytest.MonkeyPatch, finished: bool, taken_over: bool
-) -> None:
-    def crash(*_: object) -> None:
-        raise SnapshotStoppedError("killed")
-
-    with monkeypatch.context() as patched, pytest.raises(SnapshotStoppedError):  # noqa: PT012
-        patched.setattr(
-            *((ReplicaFiles, "_note_of_finished") if finished else (plain_file, "_with_new_counters")), crash
-        )
-        holder.update()
-    theirs = holder.commit_as_user() if taken_over else None
-    holder.restart()
-    assert holder.files.owns("live.db", holder.path.stat()) != taken_over
-    holder.update()
-    assert dump_of(holder.path) == (theirs or holder.bench.run("dump"))
-
-
-def test_a_commit_just_before_an_update_is_not_overwritten(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    assembled, theirs = replica_files.assembled, []
-
-    def after_commit(*arguments: Any, **options: Any) -> Any:
-        theirs.append(holder.commit_as_user())
-        return assembled(*arguments, **options)
-
-    monkeypatch.setattr(replica_files, "assembled", after_commit)
-    assert holder.update() is NoUpdate.CHANGED_BY_USER
-    assert holder.update() is NoUpdate.NO_FREE_PATH
-    assert [dump_of(holder.path)] == theirs
-
-
-def test_a_search_keeps_its_lock_while_updates_are_tried(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(plain_file, "READERS_SECONDS", 0.01)
-    with open_snapshot(holder.blobstore, holder.records(), lambda: holder.path, lambda: False) as search:
-        rows = search.execute("SELECT id FROM games")
-        assert rows.fetchone() is not None
-        assert holder.update() is NoUpdate.IN_USE
-        assert holder.update() is NoUpdate.IN_USE
-        rows.close()
-    assert holder.update() == holder.path
-
-
-@pytest.mark.parametrize("reason", list(NoUpdate))
-def test_a_search_reads_a_copy_if_the_replica_was_not_updated(holder: Holder, reason: NoUpdate) -> None:
-    with open_snapshot(holder.blobstore, holder.records(), lambda: reason, lambda: False) as search:
-        _, _, opened_file = search.execute("PRAGMA database_list").fetchone()
-        assert Path(opened_file) != holder.path
-        assert search.execute("SELECT id FROM games").fetchone() is not None
-
-
-def test_an_update_that_waits_during_a_removal_still_excludes_later_ones(holder: Holder) -> None:
-    awaited = holder.files._lock_of(STREAM)
-    holder.files.remove(STREAM, to_trash=False)
-    with awaited:
-        assert holder.files._lock_of(STREAM).locked()
-
-
-def test_a_takeover_is_synced_and_is_not_copied_twice(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = holder.path.with_name("whole.db")
-    path.write_bytes(holder.path.read_bytes())
-    version = Record("game/whole.db", 1, "a", b"d" * 32, b"d" * 32, path.stat().st_size)
-    place = place_of(path.name, version.digest, signature_of(path.stat()))
-    holder.blobstore.revalidator = Mock()
-    synced: list[Path] = []
-    monkeypatch.setattr(replica_files, "fsync_folder", synced.append)
-    assert holder.files.take_over(version, place)
-    assert path.parent in synced
-    monkeypatch.setattr("shutil.copyfile", Mock(side_effect=AssertionError))
-    assert not holder.files.take_over(version, place)

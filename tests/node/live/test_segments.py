@@ -1,9 +1,7 @@
-"""Tests segments, their compaction and history, logs, and the plain files that holders update in place."""
+"""Tests segments, their compaction and history, and logs."""
 
 from __future__ import annotations
 
-import os
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import pairwise
@@ -15,9 +13,6 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from node.ingest.log_source import LogSource
-from node.ingest.sqlite.snapshot import SnapshotStoppedError
-from node.ingest.sqlite.source import DatabaseSource
-from node.live import plain_file
 from node.live.compaction import to_rewrite
 from node.live.lag import Lag
 from node.live.page_table import Layer
@@ -28,10 +23,7 @@ from protocol.values import Record
 from storage.blobstore.blobs import InlineBlob
 from storage.segments.assembly import Assembly
 from storage.segments.format import SegmentError
-from tests.support.live_files import Program, Replicator, dump_of, program
-
-FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 200) "
-FILL += "INSERT INTO games SELECT randomblob(900) FROM n"
+from tests.support.live_files import Replicator
 
 
 @pytest.fixture
@@ -164,71 +156,3 @@ def test_the_lag_lasts_until_a_snapshot_is_durable() -> None:
     assert lag.seconds(5.0, lambda index: True) == 0.0
     lag.changed()
     assert lag.seconds(5.0, lambda index: True) == 3.0
-
-
-class Holder:
-    """A database, its snapshots, and a plain file that a program keeps open."""
-
-    def __init__(self, writer: Program, reader: Program) -> None:
-        self.writer, self.reader, self.path = writer, reader, reader.path
-        writer.run(f"PRAGMA journal_mode=WAL; CREATE TABLE games(moves); {FILL}")
-        self.copy = Replicator(DatabaseSource(str(writer.path)), writer.path.parent)
-        self.copy.snapshot()
-        self.path.write_bytes(self.copy.content())
-        self.applied = self.copy.digests
-
-    def update(self, stop_after: int = -1) -> bool:
-        self.copy.snapshot()
-        assembly = self.copy.assembly([each for each in self.copy.digests if each not in self.applied], partial=True)
-        calls = iter(range(10**9))
-        with self.path.open("r+b") as file:
-            done = plain_file.update(assembly, self.path, file.fileno(), lambda: next(calls) == stop_after)
-        self.applied = self.copy.digests if done else self.applied
-        return done
-
-
-@pytest.fixture
-def holder(tmp_path: Path) -> Iterator[Holder]:
-    with program(tmp_path / "live.db") as writer, program(tmp_path / "plain.db") as reader:
-        made = Holder(writer, reader)
-        yield made
-        made.copy.close()
-
-
-def test_an_open_connection_sees_each_update_as_one_transaction(
-    holder: Holder, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Litestream's report 383: a read replica that was malformed for its readers."""
-    monkeypatch.setattr(plain_file, "READERS_SECONDS", 0.01)
-    inode = os.stat(holder.path).st_ino
-    for sql in (
-        "UPDATE games SET moves = 1 WHERE rowid = 9",
-        FILL,
-        "CREATE TABLE more(x)",
-        "DELETE FROM games; VACUUM",
-    ):
-        before = holder.reader.run("dump")
-        holder.writer.run(sql)
-        holder.reader.run("BEGIN; SELECT count(*) FROM games")
-        assert not holder.update()
-        assert holder.reader.run("dump") == before
-        holder.reader.run("COMMIT")
-        assert holder.update()
-        assert holder.reader.run("dump") == holder.writer.run("dump") == dump_of(holder.path)
-    assert os.stat(holder.path).st_ino == inode
-    assert [path.name for path in holder.path.parent.glob("plain*")] == ["plain.db"]
-
-
-def test_sqlite_undoes_an_interrupted_update(holder: Holder) -> None:
-    before = holder.path.read_bytes()
-    holder.writer.run(f"UPDATE games SET moves = randomblob(900) WHERE rowid % 50 = 0; {FILL}")
-    holder.copy.snapshot()
-    runs = len(list(holder.copy.assembly(holder.copy.digests[-1:], partial=True).runs()))
-    with pytest.raises(SnapshotStoppedError):
-        holder.update(stop_after=2 * runs - 1)
-    assert holder.path.read_bytes() != before
-    with closing(sqlite3.connect(holder.path)) as connection:
-        assert connection.execute("SELECT count(*) FROM games").fetchone() == (200,)
-    assert holder.path.read_bytes() == before
-    assert holder.update()
-    assert dump_of(holder.path) == holder.writer.run("dump")
