@@ -174,7 +174,7 @@ class Kind:
     send_to: tuple[str, ...] = ()  # targets that receive each artifact of this kind
     rows: str | None = None  # the `table.column` by which rows of its databases are looked up
     expire_newest: bool = False  # whether expiry also deletes the newest checkpoint of a series
-    keep_wal: bool = False  # whether the agent keeps an idle connection to its databases in WAL mode
+    keep_wal: bool = False  # has no effect; release 0.5.0 hashes it
     replicas: str | None = None  # spore's directory below the root for other nodes' files; None: `peers`
     publishers: tuple[str, ...] = ()  # the roles whose files can become a name's newest version; empty: any role
 

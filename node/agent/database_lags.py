@@ -13,7 +13,6 @@ from node.ingest.sqlite.snapshot import close_between_copies
 from node.live.advice import JournalUse, advice_for, journal_use
 from node.runtime.polling import next_poll
 from protocol.alerts.lag import DatabaseLag, LagReport
-from protocol.fleet import WATCH_KIND
 from protocol.streams.summary import stream_of
 from storage.portable.no_follow import FILE_FLAGS
 
@@ -80,21 +79,19 @@ class DatabaseLags:
                 continue
             is_streamed = self._live.follows(paths[name])
             interval_seconds = 0.0 if is_streamed else context.core.ctx.routing.auto_sync_interval_seconds
-            advice = advice_for(self._samples.get(name, _Sample()).use, kind)
+            advice = advice_for(self._samples.get(name, _Sample()).use)
             lags.append(DatabaseLag(name, seconds, interval_seconds, advice))
         return lags
 
     def _in_watches(self) -> list[DatabaseLag]:
         core = self._context.core
-        kind = core.ctx.fleet.kind(WATCH_KIND)
-        assert kind is not None, "it is built in"
         now = time.monotonic()
         lags = []
         for name, watch in self._watches.active.items():
             for path, database in watch.lags.databases.copy().items():
                 seconds = database.lag.seconds(now, core.streams.is_durable)
                 is_read_late = database.lag.unread_seconds(now) > seconds / 2
-                advice = advice_for(database.use if is_read_late else None, kind)
+                advice = advice_for(database.use if is_read_late else None)
                 interval_seconds = core.ctx.routing.snapshot_seconds_min
                 lags.append(DatabaseLag(f"{stream_of(name)}/{path}", round(seconds, 1), interval_seconds, advice))
         return lags

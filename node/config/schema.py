@@ -281,9 +281,7 @@ class KindSettings(Section):
     rows: Annotated[str | None, _reads(values.read_rows)] = _setting(
         "table.column", "the column that identifies a row in its databases, such as `games.id`"
     )
-    keep_wal: Flag = _setting(
-        "true, false", "keep an idle connection to each busy database in WAL mode, for workers that reconnect"
-    )
+    keep_wal: Flag = _setting("true, false", "has no effect; accepted for older hosts files")
 
 
 class SshSettings(Section):

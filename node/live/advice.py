@@ -5,7 +5,6 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from node.ingest.sqlite.header import is_wal_mode
-from protocol.fleet import Kind
 
 
 class JournalUse(Enum):
@@ -23,13 +22,13 @@ def journal_use(header: bytes, has_wal: bool, earlier: JournalUse | None) -> Jou
     return JournalUse.DELETED_WAL
 
 
-def advice_for(use: JournalUse | None, kind: Kind) -> str:
+def advice_for(use: JournalUse | None) -> str:
     """Return the cause of a lag and its remedy. `use` is None if the agent reads the commits in time."""
     if use is None:
         return "its changes are waiting for their copies; `spore risk` says why"
     if use is JournalUse.ROLLBACK_JOURNAL:
         return "it is not in WAL mode, so each snapshot reads all of it; run `PRAGMA journal_mode=WAL` on it once"
-    if use is JournalUse.DELETED_WAL and not kind.keep_wal:
-        remedy = f"if its disk is not shared, add `keep_wal: true` to `{kind.name}` under `kinds:` in the hosts file"
+    if use is JournalUse.DELETED_WAL:
+        remedy = "keep one connection open in your program while its workers write"
         return f"its WAL is deleted whenever its last connection closes, so each snapshot reads all of it; {remedy}"
     return "the agent has not read its latest commits yet; `spore risk` says why"

@@ -138,24 +138,23 @@ class LiveFiles(LiveStreams):
         whole_bytes_max = min(WHOLE_BYTES_MAX, self._context.fleet.copy_max_bytes(kind, self._context.node))
         with suppress(InvalidNameError):  # the ingestor reports it
             name = self._context.ingestor.databases.name_of(found.kind, found.path)
-            if self._may_need_stream(found, kind, name, whole_bytes_max):
+            if self._may_need_stream(found, name, whole_bytes_max):
                 return self._start(found, name, whole_bytes_max)
         return None
 
-    def _may_need_stream(self, found: Found, kind: Kind, name: str, whole_bytes_max: int) -> bool:
+    def _may_need_stream(self, found: Found, name: str, whole_bytes_max: int) -> bool:
         """Whether a file changes in a way that whole copies would handle badly.
 
         - An existing stream continues, unless it is a database's and the file is no longer one.
         - A log needs a stream if it is open, too large for whole copies, and not on a shared root.
         - A database needs one if it is in use. One that arrives closed is copied once, and needs one when it changes.
-          With `keep_wal`, a large one is expected to be closed between its commits.
         """
         is_database = found.snapshot
         if self._has_current_stream(name):
             return is_database or text_in(self.newest(name)[0].meta, marks.CONTENT) == LOG
         if not is_database:
             return found.is_open and found.size_bytes > whole_bytes_max and not self._context.store.shared
-        if not found.at_rest or (kind.keep_wal and found.size_bytes > whole_bytes_max):
+        if not found.at_rest:
             return True
         return found.live and bool(self._context.manifest.versions(name))
 

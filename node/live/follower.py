@@ -16,11 +16,9 @@ from functools import partial
 from typing import TypeVar
 
 from node.ingest.log_source import LogSource
-from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import InUseElsewhereError
-from node.ingest.sqlite.snapshot import SnapshotStoppedError, SourceBusyError, close_between_copies
+from node.ingest.sqlite.snapshot import SnapshotStoppedError, SourceBusyError
 from node.ingest.sqlite.source import DatabaseSource
-from node.ingest.sqlite.wal import open_file
 from node.live import marks
 from node.live.capture import Snapshot
 from node.live.lag import Lag
@@ -121,7 +119,6 @@ class Follower:
         self.lag = Lag(now)
         self.log = LogState()
         self.whole = WholeVersions(whole_bytes_max)
-        self.connection = IdleConnection()
         self._resets = ResetGuard(self._context, name, path)
         self._pruner = Pruner(self._context, name, self._resets)
 
@@ -139,12 +136,6 @@ class Follower:
 
     async def _in_thread(self, threads: Executor, work: Callable[..., T], *arguments: object) -> T:
         return await self._context.loop.run_in_executor(threads, partial(work, *arguments))
-
-    @property
-    def keep_wal(self) -> bool:
-        """Whether the file's kind has that setting."""
-        kind = self._context.fleet.kind_of(self.name)
-        return kind is not None and kind.keep_wal
 
     # --- requests ---
 
@@ -197,7 +188,6 @@ class Follower:
                 await self._handling_failure(self._maintain)
                 await self._sleep(began)
             await self._end_epoch()
-            await asyncio.to_thread(self.connection.close)
         finally:
             self.has_ended = True
             self.requests.attempt_ended.set()
@@ -296,8 +286,6 @@ class Follower:
             self.pacing.changed_at = began
             self.lag.changed()
             self._update_is_large(source.size)
-            if not self.is_log and self.keep_wal != self.connection.is_open:
-                await self._in_thread(self._shared.quick, self._update_connection)
             if is_requested or self.pacing.is_snapshot_due(began, tracker.needs_scan):
                 # The snapshot's records need space in the agent's own WAL.
                 await self._context.ingestor.wait_for_space()
@@ -314,16 +302,6 @@ class Follower:
             self.pacing.adapt_to_wal(source.wal.total_frames - frames_before)
         else:
             self.pacing.poll_seconds = self._batch_seconds()
-
-    def _update_connection(self) -> None:
-        """Apply `keep_wal` before a scan, so that no further one is needed. A shared root is never locked. Blocks."""
-        path = (self._context.store.root / self.path).resolve()
-        is_wanted = self.keep_wal and not self._context.ingestor.databases.hosts.is_shared(path)
-        fd = open_file(f"{path}")
-        try:
-            self.connection.update(fd, f"{path}", is_wanted)
-        finally:
-            close_between_copies(fd, os.fstat(fd))
 
     def _scan_log_if_due(self, source: LogSource, now: float) -> None:
         """Force a full scan of a log that may have been edited in the middle, which a poll cannot see.

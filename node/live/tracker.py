@@ -16,7 +16,6 @@ from pathlib import Path
 from node.ingest.log_source import LogSource
 from node.ingest.pages import Outcome, PageReader
 from node.ingest.sqlite.header import SCHEMA_COOKIE, used_meta
-from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import (
     LOCAL_QUIET_SECONDS,
     QUIET_SECONDS,
@@ -26,6 +25,7 @@ from node.ingest.sqlite.offline_copy import (
 )
 from node.ingest.sqlite.reset_detection import ResetCheck, ResetDetector, noted_sample
 from node.ingest.sqlite.row_sample import continues
+from node.ingest.sqlite.scan_lock import ScanLock
 from node.ingest.sqlite.snapshot import (
     OUTPACED_SECONDS_MAX,
     SnapshotFacts,
@@ -212,11 +212,11 @@ class Tracker:
         stop = self._services.stop
         self._services.on_lock()
         for block_seconds in BLOCK_SECONDS:
-            with closing(IdleConnection()) as connection:
-                connection.lock_for_scan(f"{self._path}", block_seconds)
+            with closing(ScanLock()) as lock:
+                lock.acquire(f"{self._path}", block_seconds)
                 if self._reader.read(UNASKED_SECONDS, stop) is Outcome.DONE:
                     return self._reader.size
-                if connection.is_open:
+                if lock.is_held:
                     break  # a longer lock would not help
         try:
             return self._read_whole_copy(partial(copy_in_use, stop=stop))

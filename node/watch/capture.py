@@ -126,7 +126,6 @@ class Capture:
                 self._access.check(fd, status)
                 database = Database(folder_fd, path, status, database_stamp)
                 if self.databases.is_live(fd, database):
-                    self.databases.update_connection(fd, database, self.settings.keep_wal)
                     self.lags.note_change(path, fd, has_log=database_stamp != 0)
                     return self._read_database(database, is_paced=bool(database_stamp) or not is_checked)
                 return self._read_file(fd, path, status, is_checked)

@@ -1,7 +1,7 @@
 """Captures the SQLite databases of a watched directory, with the reader that follows those below the root.
 
 An entry needs the hash of the whole file at one commit. The reader therefore keeps a private copy up to date, from
-which `deltas` stores the changed pages. Without `keep_wal`, the user's files are never locked.
+which `deltas` stores the changed pages. The user's files are never locked.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from blake3 import blake3
 from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks
 from node.ingest.sqlite.header import HEADER_BYTES, stated_bytes
-from node.ingest.sqlite.idle_connection import IdleConnection
 from node.ingest.sqlite.offline_copy import LOCAL_QUIET_SECONDS, InUseElsewhereError, copy_files
 from node.ingest.sqlite.openers import opened_here
 from node.ingest.sqlite.snapshot import TICK_NS, SnapshotError
@@ -115,7 +114,6 @@ class Databases:
         self._hashes: dict[str, list[Hashes]] = {}  # of the listed entry, and of one that may have replaced it
         self._first_seen: dict[str, tuple[int, int]] = {}  # the size and mtime
         self._failures: dict[str, _Failure] = {}
-        self.connections: dict[str, IdleConnection] = {}  # of each live database
 
     def is_live(self, fd: int, database: Database) -> bool:
         """Whether a file is a SQLite database that must be copied at a commit by `store`, and not as a plain file.
@@ -144,13 +142,6 @@ class Databases:
         has_changed = self._first_seen.setdefault(database.path, state) != state
         is_recent = time.time() - status.st_mtime < RECENT_SECONDS
         return has_changed or (is_recent and WHOLE_BYTES_MAX < status.st_size <= COPIED_BYTES_MAX)
-
-    def update_connection(self, fd: int, database: Database, keep_wal: bool) -> None:
-        """Apply `keep_wal` to a live database, unless it is another user's or other hosts may see it."""
-        is_own = self._access.user in (0, database.status.st_uid)
-        is_wanted = keep_wal and is_own and not may_be_remote(Path(self._access.root, database.path))
-        path = f"/proc/self/fd/{database.folder_fd}/{os.path.basename(database.path)}"  # follows no symlink
-        self.connections.setdefault(database.path, IdleConnection()).update(fd, path, is_wanted and locks.AVAILABLE)
 
     def store(self, database: Database, old: Entry | None, urgent: bool, stop: Callable[[], bool]) -> Entry:
         """Store the newest commit, reusing the parts of the entry `old`. Raises SnapshotError, OSError, StoreError.
@@ -184,9 +175,7 @@ class Databases:
             self._copies[path].source.gap = True
 
     def keep_only(self, paths: Collection[str]) -> None:
-        """Free the private copies and the idle connections of all other databases, and forget their failures."""
-        for path in self.connections.keys() - paths:
-            self.connections.pop(path).close()
+        """Free the private copies of all other databases, and forget their failures."""
         self._copies = {path: copy for path, copy in self._copies.items() if path in paths}
         self._failures = {path: failure for path, failure in self._failures.items() if path in paths}
 

@@ -22,6 +22,5 @@ class Settings:
     checkpoint_globs: tuple[str, ...] = ()  # of `spore run --checkpoints`; see `checkpoint_globs.matches`
     is_attempt: bool = False  # `spore run` began the watch, whether or not its command still runs
     name: str = ""  # of the watch
-    keep_wal: bool = False  # of the kind `watch`
     has_backlog: bool = False  # the node still keeps large files for their upload
     limited_devices: Container[int] = ()  # those on which a write has exceeded a quota

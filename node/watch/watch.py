@@ -46,7 +46,7 @@ from node.watch.update import Update
 from node.watch.updater import Updater
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
-from protocol.fleet import WATCH_KIND, Routing
+from protocol.fleet import Routing
 from protocol.runs.resuming import Descent, Saved
 from protocol.streams.order import snapshots_of
 from protocol.streams.summary import Summary, snapshot_id, stream_of
@@ -380,7 +380,6 @@ class Watch:
         """
         has_ended = any(request.has_writer_ended for request in requests)
         has_succeeded = any(request.has_writer_succeeded for request in requests)
-        kind = self._context.fleet.kind(WATCH_KIND)
         return Settings(
             settle_seconds=0.0 if has_ended else routing.settle_seconds,
             live_seconds=routing.snapshot_seconds_min,
@@ -394,7 +393,6 @@ class Watch:
             name=self.registration.name,
             has_backlog=bool(self._context.core.held_saves.files()),
             limited_devices=self._context.file_layer.limited_devices,
-            keep_wal=kind is not None and kind.keep_wal,
         )
 
     async def _scan_and_commit(self, updater: Updater, settings: Settings, is_full: bool, began: float) -> Update:

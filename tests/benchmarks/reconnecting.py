@@ -1,6 +1,6 @@
 """The part `workers` of `bench_live`: processes that open a new connection for each game.
 
-The variants are `alone` (no replication, which shows the noise of the ratio), `default` and `keep_wal` (spore, in WAL
+The variants are `alone` (no replication, which shows the noise of the ratio), `default` (spore, in WAL
 mode), `journal` (spore, with a rollback journal) and `litestream`. Each makes one first copy for all its rows.
 
   lag       The workers commit five games a second in all. A game's lag ends when it, or a later game, is in a synced
@@ -152,9 +152,9 @@ def alone(asked, folder, mode):
 
 
 @contextmanager
-def spore(asked, folder, mode, **settings):
+def spore(asked, folder, mode):
     hosts = {"b": {"provider": "b"}, "c": {"provider": "c"}, "a": {"provider": "a", "ephemeral": True}}
-    sections = {"kinds": {"game": {"namespace": "node", "snapshot": "sqlite", **settings}}}
+    sections = {"kinds": {"game": {"namespace": "node", "snapshot": "sqlite"}}}
     with running(hosts, sections, **dict.fromkeys(ROUTING)) as fleet, killing(Spore(fleet)) as subject:
         create(subject.path, asked.mib, mode)
         yield subject
@@ -256,7 +256,6 @@ class Row:
 VARIANTS = {
     "alone": (alone, "WAL"),
     "default": (spore, "WAL"),
-    "keep_wal": (partial(spore, keep_wal=True), "WAL"),
     "litestream": (litestream, "WAL"),
     "journal": (spore, "DELETE"),
 }

@@ -23,16 +23,13 @@ from tests.support.lengths import scaled
 from tests.support.random_writer import MODES, WrittenDatabase
 
 KILLS, SEED = scaled(1000), int(os.environ.get("LIVE_SEED", "1"))
-KINDS = {"kinds": {"kept": {"paths": ["games/kept.db"], "namespace": "node", "keep_wal": True}}}
-STYLES = {**MODES, "kept": "WAL"}  # "reopened" reconnects without `keep_wal`, and "kept" with it
 
 
 class Database(WrittenDatabase):
     """A database in the root of node a."""
 
     def __init__(self, fleet: LocalFleet, style: str, mode: str, ballast_mib: int) -> None:
-        kind = "kept" if style == "kept" else "game"
-        self.fleet, self.relative, self.name = fleet, f"games/{style}.db", f"{kind}/a/games/{style}.db"
+        self.fleet, self.relative, self.name = fleet, f"games/{style}.db", f"game/a/games/{style}.db"
         super().__init__(fleet.nodes["a"].root / self.relative, fleet.folder, style, mode, ballast_mib, pause=0.2)
         self.acknowledged = -1
         self.is_huge = ballast_mib > 1000  # its first copy may time out on a busy machine
@@ -66,7 +63,7 @@ def has_traceback(fleet: LocalFleet) -> bool:
 
 def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: int = 1) -> Counter[str]:
     chance, done = Random(seed), Counter[str]()
-    with running(sections=KINDS, copy_max="512 KiB") as fleet, ExitStack() as stack:
+    with running(copy_max="512 KiB") as fleet, ExitStack() as stack:
         databases = [Database(fleet, style, mode, ballast_mib) for style, mode in modes.items()]
         for database in databases:
             stack.callback(lambda database=database: (database.writer.kill(), database.writer.wait()))
@@ -98,13 +95,13 @@ def kill_at_random(kills: int, seed: int, modes: dict[str, str], ballast_mib: in
 
 
 def test_databases_survive_a_kill_of_their_writer_its_agent_and_a_holder() -> None:
-    kill_at_random(3, SEED, STYLES)
+    kill_at_random(3, SEED, MODES)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3_600)
 def test_databases_survive_a_thousand_kills() -> None:
-    print(kill_at_random(KILLS, SEED, STYLES))
+    print(kill_at_random(KILLS, SEED, MODES))
 
 
 @pytest.mark.soak

@@ -5,29 +5,26 @@ from pathlib import Path
 import pytest
 
 from node.live.advice import advice_for, journal_use
-from protocol.fleet import Kind
 from tests.support.self_play import create
 
-PRAGMA, SETTING = "journal_mode=WAL", "`keep_wal: true` to `game` under `kinds:`"
+PRAGMA, CONNECTION = "journal_mode=WAL", "keep one connection open"
 
 
 @pytest.mark.parametrize(
-    ("mode", "sightings_of_wal", "keep_wal", "expected"),
+    ("mode", "sightings_of_wal", "expected"),
     [
-        ("DELETE", [False], False, [PRAGMA]),
-        ("DELETE", [False], True, [PRAGMA]),
-        ("WAL", [True, False, True], False, [SETTING]),
-        ("WAL", [False], True, []),
-        ("WAL", [True, True], False, []),
-        ("DELETE", [], False, []),  # it is read in time, and only the link is slow
+        ("DELETE", [False], [PRAGMA]),
+        ("WAL", [True, False, True], [CONNECTION]),
+        ("WAL", [True, True], []),
+        ("DELETE", [], []),  # it is read in time, and only the link is slow
     ],
 )
 def test_only_a_remedy_that_helps_is_named(
-    tmp_path: Path, mode: str, sightings_of_wal: list[bool], keep_wal: bool, expected: list[str]
+    tmp_path: Path, mode: str, sightings_of_wal: list[bool], expected: list[str]
 ) -> None:
     create(tmp_path / "play.db", 0, mode)
     use = None
     for has_wal in sightings_of_wal:
         use = journal_use((tmp_path / "play.db").read_bytes(), has_wal, use)
-    advice = advice_for(use, Kind("game", (), keep_wal=keep_wal))
-    assert [remedy for remedy in (PRAGMA, SETTING) if remedy in advice] == expected
+    advice = advice_for(use)
+    assert [remedy for remedy in (PRAGMA, CONNECTION) if remedy in advice] == expected

@@ -68,7 +68,7 @@ while True:
     if action == "checkpoint":
         how = random.choice(("PASSIVE", "FULL", "RESTART", "TRUNCATE"))
         is_blocked = database.execute(f"PRAGMA wal_checkpoint({how})").fetchone()[0]
-        assert not is_blocked or style == "kept", "the checkpoint was blocked"  # `keep_wal` runs one when it ends
+        assert not is_blocked or style == "kept", "the checkpoint was blocked"  # the scan lock runs one when it ends
     elif action == "vacuum":
         database.execute("VACUUM")
     elif action == "switch":

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.ingest.sqlite import activity, idle_connection, locks
+from node.ingest.sqlite import activity, locks, scan_lock
 from node.ingest.sqlite.snapshot import SourceBusyError
 from node.live import capture, tracker
 from node.live.pacing import Pacing
@@ -128,7 +128,7 @@ def test_a_first_copy_that_misses_every_log_stores_its_bytes_once(bench: Bench, 
     monkeypatch.setattr(capture, "PART_BYTES", 256 << 10)
     monkeypatch.setattr(tracker, "copy_in_use", None)
     monkeypatch.setattr(tracker, "BLOCK_SECONDS", (600,))
-    monkeypatch.setattr(idle_connection, "PAUSE_SECONDS", idle_connection.QUIET_SECONDS)
+    monkeypatch.setattr(scan_lock, "PAUSE_SECONDS", 4.5)
     store = MemoryStore(bench.folder)
     with tracking(bench, store, lambda: locked.append(True)) as reading:
         with pytest.raises(SourceBusyError):

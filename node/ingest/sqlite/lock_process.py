@@ -1,4 +1,4 @@
-"""The process that keeps one database's WAL in place for `keep_wal`. It imports only the standard library.
+"""The process that holds a database's read lock for a scan of last resort. It imports only the standard library.
 
 A connection that closes deletes the WAL if it can lock the database exclusively (`sqlite3WalClose` in wal.c;
 sqlite.org/walformat.html, section 1.4). This process holds the two read locks of an idle connection, without SQLite,
@@ -8,7 +8,7 @@ whose first read would run a recovery under exclusive locks:
 - CONNECTED, on the wal-index, keeps each next connection from rebuilding the index (`unixLockSharedMemory` in
   os_unix.c). A rebuilt index does not know of earlier checkpoints, so the WAL would never restart.
 
-It also holds the lock for a scan of last resort, in any journal mode.
+In any other journal mode, SHARED blocks commits, so it is held for a limited time.
 
 It is a separate process so that it ends its work properly while the agent is paused, and after the agent is killed.
 Its working directory is the database's. Its standard input is a socket, which the agent closes to end it.
@@ -58,21 +58,20 @@ def open_exclusively(fd: int, lock: tuple[int, int]) -> None:
     fcntl.lockf(writable, fcntl.LOCK_EX | fcntl.LOCK_NB, *lock)
 
 
-class Keeper:
-    """Keeps one WAL. An OSError ends the process, which leaves the files as a killed idle connection does."""
+class LockProcess:
+    """Holds the lock. An OSError ends the process, which leaves the files as a killed idle connection does."""
 
-    def __init__(self, name: str, quiet_seconds: float, idle_seconds: float) -> None:
+    def __init__(self, name: str, quiet_seconds: float) -> None:
         self._name = name
         self._wal_name = f"{name}-wal"
         self._index_name = f"{name}-shm"
         self._quiet_seconds = quiet_seconds
-        self._idle_seconds = idle_seconds
         self._database = os.open(name, FLAGS)
         self._wal = -1  # these two are open once the index is locked
         self._index = -1
         self._unproven_index: tuple[int, int] | None = None  # its stamp when the database was locked
         self._wal_stamp: tuple[int, int] | None = None
-        self._is_quiet = False  # the WAL has been unchanged for `quiet_seconds`, and has had its checkpoint
+        self._is_quiet = False  # the WAL has been unchanged for `quiet_seconds`
 
     def run(self, block_seconds: float) -> None:
         self._lock_database()
@@ -110,7 +109,7 @@ class Keeper:
         fcntl.lockf(self._index, fcntl.LOCK_SH, *CONNECTED)
 
     def _hold(self) -> None:
-        """Wait until the agent leaves, or the database is idle or gone. In a pause, bring its main file up to date."""
+        """Wait until the agent leaves, or the database is quiet or gone."""
         written_at = time.monotonic()
         is_wanted = True
         while is_wanted:
@@ -122,12 +121,9 @@ class Keeper:
             stamp = stamp_of(self._wal_name)
             if stamp != self._wal_stamp:
                 self._wal_stamp = stamp
-                self._is_quiet = False
                 written_at = now
-            elif self._index >= 0 and not self._is_quiet and now - written_at > self._quiet_seconds:
-                self._checkpoint(self._name, closes=False)
-                self._is_quiet = True
-            is_wanted = now - written_at < self._idle_seconds and not has_agent_left()
+            self._is_quiet = now - written_at > self._quiet_seconds
+            is_wanted = not self._is_quiet and not has_agent_left()
 
     def _release(self) -> None:
         """Unlock the database. A worker's next close deletes the WAL. If none comes, do that in its place."""
@@ -190,7 +186,7 @@ class Keeper:
             os._exit(0)
 
 
-def main(name: str, user: str, group: str, quiet_seconds: str, idle_seconds: str, block_seconds: str) -> None:
+def main(name: str, user: str, group: str, quiet_seconds: str, block_seconds: str) -> None:
     # A service manager sends SIGTERM to all processes at once, but the agent's final flush still needs the WAL.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO, signal.SIGTERM])
     with suppress(OSError):  # without SIGIO, the next poll notices a rename
@@ -200,7 +196,7 @@ def main(name: str, user: str, group: str, quiet_seconds: str, idle_seconds: str
         os.setgid(int(group))
         os.setuid(int(user))
     os.umask(~os.lstat(name).st_mode & 0o777)
-    Keeper(name, float(quiet_seconds), float(idle_seconds)).run(float(block_seconds))
+    LockProcess(name, float(quiet_seconds)).run(float(block_seconds))
 
 
 if __name__ == "__main__":

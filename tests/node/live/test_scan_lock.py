@@ -1,4 +1,4 @@
-"""Tests `keep_wal` with a worker that reconnects for each statement, and never waits for a lock."""
+"""Tests the lock of last resort with a worker that reconnects for each statement, and never waits for a lock."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from node.ingest.pages import Outcome
-from node.ingest.sqlite import idle_connection, locks
-from node.ingest.sqlite.idle_connection import IdleConnection
+from node.ingest.sqlite import locks, scan_lock
+from node.ingest.sqlite.scan_lock import ScanLock
 from node.ingest.sqlite.source import DatabaseSource
 from tests.chaos.test_live_races import LENGTHS, disturbances
 from tests.node.live.test_database_source import CREATE, PLAY, fill
@@ -52,7 +52,7 @@ class Bench:
         self.path = worker.path
         self.wal = Path(f"{self.path}-wal")
         self.index = Path(f"{self.path}-shm")
-        self.connection = IdleConnection()
+        self.lock = ScanLock()
         self.run(f"PRAGMA journal_mode=WAL; {CREATE}; {fill(ROWS)}")
 
     def run(self, sql: str) -> list:
@@ -60,26 +60,25 @@ class Bench:
         self.worker.run("close")
         return rows
 
-    def update(self, is_wanted: bool = True) -> None:
-        with self.path.open("rb") as file:
-            self.connection.update(file.fileno(), str(self.path), is_wanted)
+    def acquire(self) -> None:
+        self.lock.acquire(str(self.path), block_seconds=0)
 
     def keep_one_game(self) -> None:
-        self.update()
+        self.acquire()
         self.run(PLAY)
         until(lambda: is_locked(self.index, locks.CONNECTED))
 
     def wait_for_end(self) -> None:
-        until(lambda: not self.connection.is_open)
+        until(lambda: not self.lock.is_held)
 
 
 @pytest.fixture
 def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    monkeypatch.setattr(idle_connection, "SMALL_BYTES_MAX", 0)
-    monkeypatch.setattr(idle_connection, "ANSWER_SECONDS", GENEROUS_SECONDS)
+    monkeypatch.setattr(scan_lock, "PAUSE_SECONDS", 4.5)
+    monkeypatch.setattr(scan_lock, "ANSWER_SECONDS", GENEROUS_SECONDS)
     with program(tmp_path / "live games.db") as worker:
         made = Bench(worker)
-        with closing(made.connection):
+        with closing(made.lock):
             yield made
 
 
@@ -102,33 +101,18 @@ def test_an_index_from_before_a_power_failure_is_not_declared_valid(bench: Bench
     bench.worker.run(PLAY)
     bench.worker.crash()
     bench.index.write_bytes(stale_index)
-    bench.update()
+    bench.acquire()
     time.sleep(0.2)  # several polls, at which it must not lock the index
     assert bench.run(COUNT) == [[ROWS + 2]]
 
 
-def test_a_database_with_a_rollback_journal_is_not_locked(bench: Bench) -> None:
-    bench.run("PRAGMA journal_mode=DELETE")
-    bench.update()
-    bench.run(PLAY)
-    assert not bench.connection.is_open
-
-
-def test_a_pause_brings_the_main_file_up_to_date(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 0.1)
-    bench.keep_one_game()
-    until(lambda: rows_in_main_file(bench.path) == ROWS + 1)
-    assert is_locked(bench.path, locks.SHARED)
-
-
 @pytest.mark.parametrize("cause", ["idle", "unwanted"])
 def test_a_released_database_is_one_whole_file(bench: Bench, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
-    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 0.1)
-    monkeypatch.setattr(idle_connection, "IDLE_SECONDS", 0.5 if cause == "idle" else 600)
-    bench.update()
+    monkeypatch.setattr(scan_lock, "PAUSE_SECONDS", 2.0)
+    bench.acquire()
     bench.run(f"PRAGMA busy_timeout=60000; {PLAY}")
     if cause == "unwanted":
-        bench.update(is_wanted=False)
+        bench.lock.close()
         assert rows_in_main_file(bench.path) == ROWS + 1
     until(lambda: os.listdir(bench.path.parent) == [bench.path.name] and not is_locked(bench.path, locks.SHARED))
     assert bench.run(f"PRAGMA journal_mode=DELETE; {COUNT}") == [[ROWS + 1]]
@@ -136,7 +120,7 @@ def test_a_released_database_is_one_whole_file(bench: Bench, monkeypatch: pytest
 
 @pytest.mark.parametrize("suffixes", [("",), ("", "-shm", "-wal")])
 def test_a_renamed_database_gets_its_commits(bench: Bench, monkeypatch: pytest.MonkeyPatch, suffixes) -> None:
-    monkeypatch.setattr(idle_connection, "QUIET_SECONDS", 1.0)
+    monkeypatch.setattr(scan_lock, "PAUSE_SECONDS", 2.0)
     bench.keep_one_game()
     moved = bench.path.with_name("moved.db")
     for suffix in suffixes:
@@ -164,15 +148,15 @@ def test_a_database_can_be_deleted_and_created_again(bench: Bench) -> None:
 
 
 @LENGTHS
-def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path: Path, snapshots: int) -> None:
+def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path: Path, snapshots: int, monkeypatch) -> None:
+    monkeypatch.setattr(scan_lock, "PAUSE_SECONDS", GENEROUS_SECONDS)
     path = tmp_path / "live.db"
     restored = tmp_path / "restored.db"
     database = WrittenDatabase(path, tmp_path, "kept", "WAL", ballast_mib=1, pause=0.03)
-    with closing(IdleConnection()) as connection, closing(Replicator(DatabaseSource(str(path)), tmp_path)) as copy:
+    with closing(ScanLock()) as lock, closing(Replicator(DatabaseSource(str(path)), tmp_path)) as copy:
         try:
             until(database.last_commit)
-            with path.open("rb") as file:
-                connection.update(file.fileno(), str(path), is_wanted=True)
+            lock.acquire(str(path), block_seconds=0)
             while copy.snapshots < snapshots:
                 assert database.writer.poll() is None
                 committed = database.last_commit()
@@ -182,6 +166,6 @@ def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path: Path, sn
                     restored.write_bytes(copy.content())
                     assert database.commit_in(restored) >= committed
                     copy.store.blobs = {digest: copy.store.blobs[digest] for digest in copy.digests}
-            assert connection.is_open
+            assert lock.is_held
         finally:
             database.kill_writer()
