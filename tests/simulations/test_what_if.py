@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from click.testing import CliRunner, Result
 
 from node.cli.app import spore
@@ -290,15 +291,20 @@ def test_rules_are_violations_without_times_names_and_numbers() -> None:
 
 
 @pytest.mark.system
-def test_the_text_output_lists_losses_and_remedies() -> None:
+def test_the_text_output_lists_losses_and_remedies(tmp_path: Path) -> None:
+    content = yaml.safe_load(HOSTS.read_text())
+    trainers = {"roles": ["training"]}
+    content["kinds"] = {"game": {}, "model": {}, "npz": trainers, "checkpoint": trainers}  # games get only two copies
+    hosts = tmp_path / "hosts.yaml"
+    hosts.write_text(json.dumps(content))
     kills = ("--kill", "[hv]*:20", "--kill", "nebius*:21")
-    result = simulate("--hosts", str(HOSTS), *kills, "--operations", "3", "--remedies", "1h")  # a limit in real time
+    result = simulate("--hosts", str(hosts), *kills, "--operations", "3", "--remedies", "1h")  # a limit in real time
     assert result.exit_code == 1
     assert "lost artifact" in result.stdout
     assert "the same run with" in result.stdout
     assert "min_copies: 3" in result.stdout
     assert "would have been lost" in result.stdout.splitlines()[-1]
-    assert f"--hosts {HOSTS} --kill '[hv]*:20' --kill 'nebius*:21' --operations 3 --seed 1" in result.stdout
+    assert f"--hosts {hosts} --kill '[hv]*:20' --kill 'nebius*:21' --operations 3 --seed 1" in result.stdout
 
 
 def test_the_json_output_lists_losses_and_remedies(tmp_path: Path) -> None:
