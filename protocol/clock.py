@@ -30,6 +30,22 @@ def written_ms(hlc: Hlc) -> int:
     return hlc * 1000 if hlc < SCANNED_MAX else stamp_ms(hlc)
 
 
+def utc_label(hlc: Hlc) -> str:
+    """Return the time of a timestamp, or of Unix seconds, as `20260301T143000Z`."""
+    days, seconds = divmod(written_ms(hlc) // 1000, 24 * 3600)
+    year, month = 1970, 1
+    while days >= (length := _days_in(year, month)):
+        days -= length
+        year += month // 12
+        month = month % 12 + 1
+    return f"{year}{month:02}{days + 1:02}T{seconds // 3600:02}{seconds // 60 % 60:02}{seconds % 60:02}Z"
+
+
+def _days_in(year: int, month: int) -> int:
+    is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    return (31, 28 + is_leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)[month - 1]
+
+
 def modified_ns(record: Record) -> int:
     """Return the modification time of a version's file, in nanoseconds since 1970.
 

@@ -50,6 +50,7 @@ from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.replication.rotation import Rotation
+from protocol.retention.predecessors import Predecessors
 from protocol.runs import input_holds
 from protocol.scope import GuestScope
 from protocol.shutdown.audits import AUDIT, Audits
@@ -115,6 +116,7 @@ class NodeCore:
         self.retention = Retention(
             ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
+        self.predecessors = Predecessors(self.streams, self._tell)
         self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
         self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._enqueue_again)
         self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
@@ -160,6 +162,7 @@ class NodeCore:
         self.outbound.parts_in_turn = partial(parts_in_turn, self.streams)
         self.evacuation.turns = partial(turns, self.streams)
         self.swarms.tell_pieces = self.outbound.on_pieces
+        self.acceptance.keep_predecessors = self.predecessors.before_commit
         self.acceptance.spare = self.releases.on_spare
         self.publications.replaced_by = self.sweep.relocation.replaced_by
 
@@ -276,6 +279,7 @@ class NodeCore:
         self.members.boot()
         self.members.count_holders()
         self.retention.boot()
+        self.acceptance.lineages.boot(event)
         for backup in event.backups:
             self._on_backup_verified(backup)
         reached_ms = max(self.ctx.now_ms, stamp_ms(event.last_hlc))
@@ -355,6 +359,7 @@ class NodeCore:
         self.inbound.tick()
         self.sync_requests.tick()
         self.swarms.tick()
+        self.predecessors.tick()
         self.retention.tick()
         self.deletions.tick()
         self.rotation.tick()
@@ -410,6 +415,9 @@ class NodeCore:
         self.sweep.settled.on_rows(rows)
         for record in rows.records:
             self.retention.on_record(record)
+            self.predecessors.on_record(record)
+            if set_back := self.acceptance.lineages.on_record(record):
+                self.acceptance.declare(set_back)
             self.deleted_replicas.on_record(record)
             if record.kind == RESERVED_KIND:
                 self._note_declaration(record)
@@ -696,6 +704,7 @@ class NodeCore:
                 self.publications.announce_if_intact(digest)  # the root may have kept its files under the new id
             self.root_peers.takeover.on_scanned(event.page)
             for record, _ in event.page:
+                self.predecessors.on_swept(record)
                 held_copies.copy_linked(self.streams, self.publications, record)
                 self.deleted_replicas.on_swept(record)
         self.sweep.on_scanned(event)

@@ -454,7 +454,7 @@ class Ingestor:
             return None
         stamp = StatSignature(found.device, found.inode, found.size_bytes, found.mtime_ns)
         copy_max = self.fleet().copy_max_bytes(kind, self.node)
-        versions = self.databases.versions(found.kind, found.path) if found.snapshot else None
+        versions = self.databases.versions_to_compare(found.kind, found.path) if found.snapshot else None
         unheard = self.unheard.get(found.path) == found.mtime_ns
         orphaned = self._claim_is_orphaned(found)
         return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open, found.final)

@@ -49,6 +49,10 @@ class LiveStreams:
         """Return the newest snapshot of a name, or nothing."""
         return []
 
+    def is_predecessors(self, version: Record) -> bool:
+        """Whether an earlier machine with this name wrote a version, which is therefore kept whatever its rows are."""
+        return False
+
     def ask(self, path: str) -> None:
         """Request a snapshot with everything that has been written so far."""
 

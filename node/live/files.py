@@ -25,6 +25,7 @@ from protocol.errors import Code, Reason
 from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import InvalidNameError, called
+from protocol.replication.conflicts import are_kept
 from protocol.values import Digest, Record, State, text_in
 from storage.segments.format import LOG
 
@@ -251,6 +252,10 @@ class LiveFiles(LiveStreams):
         if snapshots and marks.is_paged(snapshots[0]):
             return [snapshots[0]]
         return []
+
+    def is_predecessors(self, version: Record) -> bool:
+        core = self._context.core
+        return are_kept(core.ctx, version.name) and not core.acceptance.lineages.knows(version)
 
     def written_here(self, newest: Record) -> Record:
         """Return this node's own snapshot in place of a name's newest record, if another node writes that name too.

@@ -351,7 +351,7 @@ class Follower:
         earlier = self._snapshots_from_this_root()
         # The newest snapshot with a row sample, by which the next check detects a recreated database.
         sampled = next((index for index in earlier if text_in(index.meta, NOTE)), None)
-        parent = self._choose_parent(earlier, has_sample=sampled is not None)
+        parent = next(filter(view.is_recoverable, earlier), None)
         self.head = parent
         if not self.is_log:
             self._resets.resume(parent, sampled)
@@ -364,27 +364,13 @@ class Follower:
         return self._tracker
 
     def _snapshots_from_this_root(self) -> list[Record]:
-        """Return the snapshots of this file that this node, or one that shares its root, has written. Newest first."""
-        context = self._context
-        group = context.fleet.nfs_members(context.node) or (context.node,)
-        snapshots = context.core.streams.snapshots(self.name)
-        return [index for index in snapshots if marks.is_paged(index) and index.origin in group]
+        """Return the snapshots of this file that were read from this root, newest first.
 
-    def _choose_parent(self, earlier: list[Record], *, has_sample: bool) -> Record | None:
-        """Return the newest recoverable snapshot for the new epoch to continue, if it is safe to prune that later.
-
-        It is not safe if an earlier machine of this name wrote it, and no row sample can tell whether our database has
-        its rows. The epoch then starts without a parent.
+        Those of an earlier machine with this name are left out, because an epoch prunes what it continues.
         """
-        parent = next(filter(self._context.core.streams.is_recoverable, earlier), None)
-        if parent is None:
-            return None
-        is_from_this_store = text_in(parent.meta, marks.STORE) == self._store_id
-        # A vanished machine's last snapshot may be half sent, and must not be kept in place of a complete one.
-        can_be_compared = has_sample and self._context.core.streams.is_available(parent)
-        if is_from_this_store or can_be_compared or self.is_log:
-            return parent
-        return None
+        core = self._context.core
+        snapshots = filter(marks.is_paged, core.streams.snapshots(self.name))
+        return list(filter(core.acceptance.lineages.knows, snapshots))
 
     @property
     def _store_id(self) -> str:
@@ -575,9 +561,9 @@ class Follower:
 
         A database does not if the version has no note to compare with, or if half of its data has disappeared since.
         The caller deletes the version only if the file continues it, because it may otherwise have the only copy of
-        some rows.
+        some rows. A predecessor's version needs no comparison, because it stays as a conflict copy.
         """
-        if self.is_log:
+        if self.is_log or self._context.ingestor.live.is_predecessors(version):
             return RowComparison.CONTINUED
         if not text_in(version.meta, NOTE) or has_halved(used_bytes(version), data_bytes(head)):
             return RowComparison.DISCONTINUED

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from protocol.replication.lineage import STORE
 from protocol.streams.marks import BYTES, CONTENT, is_paged, size_of
 from protocol.values import Record, number_in, text_in
 from storage.segments.format import SQLITE
@@ -9,7 +10,6 @@ from storage.segments.format import SQLITE
 __all__ = ["BYTES", "CONTENT", "LARGE_MARK", "MODE", "STORE", "is_paged", "mode_of", "size_of"]
 
 MODE = "mode"  # the permission bits of the assembled file
-STORE = "store"  # the beginning of the writer's store id, which tells a replacement machine from its predecessor
 LARGE_MARK = ("large", 1)  # the file has no whole versions, so only its stream is current
 
 

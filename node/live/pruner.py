@@ -10,14 +10,14 @@ from node.live.resets import ResetGuard
 from node.runtime.context import AgentContext
 from node.streams import history
 from node.streams.registry import Streams
-from node.streams.writer import StreamWriter
+from node.streams.writer import StreamWriter, ask_all
 from protocol.replication.protected_copies import has_halved
-from protocol.retention import live_retention
+from protocol.retention import live_retention, predecessors
 from protocol.retention.shrinking import data_bytes
 from protocol.values import Record
 
 PRUNE_SECONDS = 30.0
-FIRST_PRUNE_SECONDS = 4.0  # doubles each time; a new machine soon learns of its predecessor's snapshots
+FIRST_PRUNE_SECONDS = 4.0  # doubles each time, so that a short-lived machine prunes too
 POLICY = live_retention.LivePolicy()
 
 
@@ -62,8 +62,6 @@ class Pruner:
         """
         context = self._context
         view = context.core.streams
-        if writer.head is not None:
-            await self._resets.preserve_predecessors(writer.head)
         protected = await history.protect(context, self._name)
         exempt = [*protected, *self._resets.snapshots_to_keep()]
         epochs = view.epochs(self._name)
@@ -82,4 +80,5 @@ class Pruner:
                 await streams.close(writer, choose_kept)
             else:
                 await writer.prune(choose_kept)
+            await ask_all(context, predecessors.retire_history(view, self._name, POLICY))
         self._retired.log(end_epoch)

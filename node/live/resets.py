@@ -7,13 +7,13 @@ reset is therefore a *candidate* for the last one with the old rows. A sign may 
 the sampled snapshot is kept as well. The copies share their segments.
 
 The scheduler checks a small database, and keeps the whole version that has the sample. This module adds the candidates.
+Neither compares another machine's database: `protocol.retention.predecessors` always keeps that.
 """
 
 from __future__ import annotations
 
 from concurrent.futures import Executor
 from dataclasses import dataclass
-from itertools import dropwhile
 from typing import NamedTuple
 
 from node.ingest.sqlite.reset_detection import ResetCheck, label_of
@@ -27,9 +27,8 @@ from protocol.errors import Code, Reason, SporeError
 from protocol.names import called, name_apart
 from protocol.replication.lineage import LINEAGE, NOTE
 from protocol.retention import live_retention
-from protocol.streams.order import history_of
 from protocol.values import ROTATED_MARK, STAND_IN, Record, text_in
-from storage.segments.format import SQLITE, Description, trailer
+from storage.segments.format import Description, trailer
 
 CHECK_SECONDS = 60.0  # between checks for a reset while no gap suggests one
 EMPTY_CHECK_SECONDS = 5.0  # while the database has no rows to sample
@@ -114,7 +113,7 @@ class ResetGuard:
         ctx = self._context.core.ctx
         version = self._context.ingestor.databases.discontinued.get(self._path)
         if version is None:
-            own = (each for each in ctx.versions(self._name) if ctx.writer(each.origin) == ctx.writer(ctx.node))
+            own = filter(self._context.core.acceptance.lineages.knows, ctx.versions(self._name))
             version = next(own, None)
         if version is not None:
             self._small_candidates.dismiss_before(version)
@@ -177,27 +176,6 @@ class ResetGuard:
             return check.note
         self._candidates = _Candidates()
         return check.note
-
-    async def preserve_predecessors(self, head: Record) -> None:
-        """Keep the last snapshot of each earlier machine of this name, unless a check has covered it.
-
-        There was no check if the stream has no sample, or if this node learned of the snapshot after its own first one.
-        A reader of the newest snapshots would then never get its rows.
-        """
-        view = self._context.core.streams
-        last_by_store = {text_in(head.meta, marks.STORE): head}
-        for index in view.snapshots(self._name):
-            store = text_in(index.meta, marks.STORE)
-            if index.origin == head.origin and store not in last_by_store and view.is_available(index):
-                last_by_store[store] = index
-        since_check = dropwhile(lambda index: not text_in(index.meta, NOTE), history_of(view, head))
-        checked = list(since_check)[1:]
-        for index in last_by_store.values():
-            if index is head or index in checked or text_in(index.meta, marks.CONTENT) != SQLITE:
-                continue
-            label = f"{label_of(index)}-{index.digest.hex()[:8]}"
-            if not view.epochs(name_apart(self._name, label)):  # a copy that a user has deleted still has its epoch
-                await self._preserve(index, label)
 
     def _still_kept(self, candidates: _Candidates) -> list[Record]:
         """Return the candidates that can be copied. A user may have deleted the others."""

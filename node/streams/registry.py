@@ -18,7 +18,8 @@ from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.holds import held_snapshot
 from protocol.names import kind_in
-from protocol.retention import deleting, upkeep
+from protocol.retention import deleting, predecessors, upkeep
+from protocol.retention.live_retention import LivePolicy
 from protocol.runs import input_holds
 from protocol.streams import pruning
 from protocol.streams.writer import KeepPolicy
@@ -93,9 +94,12 @@ class Streams:
         return recent + idle[:IDLE_STREAMS_MAX]
 
     async def _tidy(self, stream: str) -> None:
-        """Apply the retention policy to a watched directory that has no writer here. Raises StreamError."""
+        """Apply the retention policy to a stream that has no writer here. Raises StreamError."""
         context, view = self._context, self._context.core.streams
-        if kind_in(stream) != WATCH_KIND or stream in self.writers:
+        if stream in self.writers:
+            return
+        if kind_in(stream) != WATCH_KIND:
+            await ask_all(context, predecessors.retire_history(view, stream, LivePolicy()))
             return
         events = upkeep.tidy(view, stream)
         if any(held_snapshot(event.name) for event in events):

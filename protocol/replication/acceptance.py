@@ -27,7 +27,7 @@ from protocol.names import (
 )
 from protocol.replication import protected_copies
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
-from protocol.replication.lineage import Lineages, lineage_fields
+from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
 from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
 from protocol.replication.save_times import with_save_time
@@ -76,7 +76,8 @@ class Acceptance:
         self.healthy = True  # the last group commit reached the disk
         self.stopping = False
         self.spare: Callable[[Digest], None] = lambda digest: None  # called for unneeded private copies
-        self._lineages = Lineages(ctx)
+        self.keep_predecessors: Callable[[Record], None] = lambda record: None  # called before each new record
+        self.lineages = Lineages(ctx)
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
@@ -232,6 +233,8 @@ class Acceptance:
             why = f"{put.name}: a scan found a file that matches no known version; it is kept as an older version"
             self.ctx.report("warning", "older_file_found", why)
         hlc = scanned(mtime_s)
+        if put.place is None and is_per_node_file(self.ctx, put.name):
+            hlc += int.from_bytes(self.ctx.store[:3])  # so that no predecessor's record has the same key
         if put.place and not versions and self._is_output(put.place):
             hlc = max(hlc, min(put.place.mtime_ns // 1_000_000, self.ctx.now_ms) << COUNTER_BITS)
         while any(version.key == (put.name, hlc, self.ctx.node) for version in versions):
@@ -268,8 +271,10 @@ class Acceptance:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
         meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
-        if not is_composite(put.name):  # these have one version, and their stream orders them
-            record = self._lineages.marked(with_save_time(self.ctx, record), versions)
+        if not is_composite(put.name):
+            record = with_save_time(self.ctx, record)
+        record = self.lineages.marked(record, versions)
+        self.keep_predecessors(record)
         places = _places(put)
         replaced = self._replaced(put)
         held = () if self.ctx.states(put.digest) else self._holdings(put)
@@ -303,6 +308,7 @@ class Acceptance:
 
         It commits even an empty batch, because the rows that describe the data may themselves be in flight.
         """
+        self.lineages.note_identical(record)
         places = _places(put)
         held = () if self.ctx.holds(put.digest) else self._holdings(put)
         replaced = self._replaced(put)
@@ -325,6 +331,7 @@ class Acceptance:
             self.ctx.adopted.pop(record.key, None)
             self._refuse(put.request, write_failure(f"{put.name} was not accepted", error))
 
+        self.lineages.note_identical(record)
         if record.origin != self.ctx.node:
             self.ctx.adopted[record.key] = None
         self.ctx.commit(Batch(places=_places(put)), done, failed, Entry(record, put.source))
@@ -452,7 +459,10 @@ class Acceptance:
             (DELETED_ORIGIN, current.origin),
             (DELETED_STAMP, current.hlc),
         )
-        meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
+        # A stream replaces only the versions that it descends from, so a predecessor's stays until it has its copy.
+        newest = states_of(self.ctx, current.name)[0] if STREAMED_MARK in marks else current
+        chain = current if descends(newest, current) else newest
+        meta = tuple(sorted([*lineage_fields(chain), *meant, *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
         conflict_copies = lacking(self.ctx, self.ctx.versions(current.name))  # other writers' versions are spared
         self._commit_bare(request, tombstone, conflict_copies)

@@ -8,7 +8,7 @@ conflict copy when it learns of the newer version. After a delay any holder does
 All create the identical record, and `retention` keeps the version until it exists.
 
 A writer is a node, or all nodes that share a store (see writers.py). A replacement machine with the same node name
-is a different writer (see lineage.py). A conflict copy has no path and is never broadcast. Retention, repair and
+is a different writer (see lineage.py). A conflict copy has a path only in a per-node kind. Retention, repair and
 deletes treat it like any other name, so older releases keep it too.
 
 Versions have no parent links instead. The file at a path is usually a replica, so every version would appear to
@@ -25,7 +25,7 @@ from protocol.context import Context
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
-from protocol.replication.lineage import descends
+from protocol.replication.lineage import descends, is_per_node_file, kept_label, session_of
 from protocol.replication.removals import removed_of
 from protocol.values import (
     CONFLICT_OF,
@@ -120,7 +120,37 @@ def lacking(ctx: Context, versions: Sequence[Record]) -> list[Record]:
 
 
 def _conflict_copies(ctx: Context, conflicting: Sequence[Record]) -> list[Record]:
-    return [set_apart(version, _label(ctx, version)[0]) for version in conflicting]
+    return [copy_of(ctx, version) for version in conflicting if not _would_hide_stored_version(ctx, version)]
+
+
+def copy_of(ctx: Context, version: Record) -> Record:
+    return set_apart(version, _label(ctx, version)[0])
+
+
+def _would_hide_stored_version(ctx: Context, version: Record) -> bool:
+    """Whether a predecessor's version never left its machine, and its copy would outrank that of one that did."""
+
+    def is_stored(record: Record) -> bool:
+        holders = (holding.node for holding in ctx.catalog.holdings(record.digest))
+        return bool(ctx.places(record.digest)) or any(holder != record.origin for holder in holders)
+
+    if not _is_labelled_by_session(ctx, version) or is_stored(version):
+        return False
+    label = kept_label(version)
+    others = [*ctx.versions(version.name), *ctx.versions(name_apart(version.name, label))]
+    return any(session_of(other) == label and is_stored(other) for other in others)
+
+
+def _is_labelled_by_session(ctx: Context, version: Record) -> bool:
+    return bool(session_of(version)) and is_per_node_file(ctx, version.name)
+
+
+def is_delivered(ctx: Context, copy: Record) -> bool:
+    """Whether a conflict copy is delivered like any file of its kind, because no newer version has its data.
+
+    That holds for another node's per-node file, unless the copy only protects a version for some days.
+    """
+    return is_per_node_file(ctx, copy.name) and copy.origin != ctx.node and UNTIL not in dict(copy.meta)
 
 
 def conflict_of(ctx: Context, version: Record) -> Record | None:
@@ -143,10 +173,10 @@ def exact_copies_of(ctx: Context, version: Record) -> list[Record]:
 def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
     """Return the suffix for a version's conflict copy `NAME~suffix`, and the record of that copy if it exists.
 
-    The suffix is the writer's name. It gets a number if that name is taken by the tombstone of another version, by a
-    user's artifact, or by an unrelated version.
+    The suffix is the writer's name, or its session in a per-node kind. It gets a number if that name is taken by the
+    tombstone of another version, by a user's artifact, or by an unrelated version.
     """
-    writer = ctx.writer(version.origin)
+    writer = kept_label(version) if _is_labelled_by_session(ctx, version) else ctx.writer(version.origin)
     numbered = (f"{writer}~{number}" for number in range(2, LABELS_MAX + 1))
     for label in (writer, *numbered, f"{writer}~{version.hlc}"):
         there = ctx.current(name_apart(version.name, label))

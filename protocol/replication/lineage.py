@@ -5,24 +5,40 @@ restored from an image lacks its latest ones. Either may write many versions bef
 record therefore states what its writer knew:
 
 - `LINEAGE` identifies a chain of versions. A version inherits it from its predecessor if this store had the
-  predecessor's bytes, or if the writer compared its database with the predecessor. Otherwise a new chain begins.
-- `UNSEEN`, for databases, lists the timestamp intervals between the newest version known after a restart and the first
-  version written then. A version inside such an interval was unknown to the writer.
+  predecessor's bytes. Otherwise a new chain begins. Matching sampled rows prove nothing, because two machines may have
+  started from the same template.
+- `UNSEEN` lists the timestamp intervals between the newest state that the disk had after a restart and the first one
+  written then. A state inside such an interval was unknown to the writer.
+- `SESSION` identifies one run of an agent on one store, and labels the copy that keeps its last state.
 
-`conflicts` keeps a version that no newer one descends from. A record of an older release states nothing, and descends
-from every older version of its writer.
+A *state* is a whole version, or a snapshot of a live file. Only databases, streamed logs and the files of per-node
+kinds have the last two fields. `conflicts` and `protocol.retention.predecessors` keep a state that no newer one
+descends from. A record of an older release states nothing, and descends from every older version of its writer.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 
-from protocol.clock import SCANNED_MAX
+from protocol.clock import SCANNED_MAX, utc_label
+from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, is_index
 from protocol.context import Context
-from protocol.values import SNAPSHOT_MARK, Hlc, Record, State, StoreId, text_in
+from protocol.events import Boot, Declare
+from protocol.fleet import RESERVED_KIND, WATCH_KIND
+from protocol.names import INDEX_KIND, called, is_composite, is_folder
+from protocol.replication.retirements import Retirements
+from protocol.values import SNAPSHOT_MARK, Hlc, Record, RecordKey, State, StoreId, number_in, text_in
 
+SESSION = "session"  # a meta field: the UTC time of the agent's start, "-", and the beginning of its store id
+STORE = "store"  # a meta field of a snapshot: that beginning, which older releases state too
+STORE_HEX = 8
+PAGES = "pages"  # a meta field that only the snapshots of live files have
+SET_BACK = f"{RESERVED_KIND}/set-back"  # `…/NODE/SESSION`: the node's disk lacks what that session wrote after a time
+REMEMBERED_MAX = 100_000  # names; forgetting one costs a lookup, or keeps one more copy
+_SESSION = re.compile(r"[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}")
 LINEAGE, UNSEEN = "lineage", "unseen"  # meta fields
 NOTE = "rows"  # a database's meta field: a sample of its rows, "/", and the digests of the versions compared with it
 KNOWN_HEX = 12  # characters of each digest in that field
@@ -32,9 +48,56 @@ UNSEEN_MAX = 4  # intervals in one record: the writer may restart this often bef
 
 def descends(newer: Record, version: Record) -> bool:
     """Whether the writer of `newer` knew `version` or a successor of it. Both must have the same writer name."""
-    if text_in(newer.meta, LINEAGE) not in ("", text_in(version.meta, LINEAGE)):
+    if not _is_same_chain(newer, version):
         return False
     return not any(after < version.hlc < before for after, before in _unseen(newer))
+
+
+def _is_same_chain(newer: Record, version: Record) -> bool:
+    """Compare the lineages of two states. A snapshot of an older release has none, and is compared by its store."""
+    lineage = text_in(newer.meta, LINEAGE)
+    earlier = text_in(version.meta, LINEAGE)
+    if lineage and (earlier or not is_index(version.name)):
+        return lineage == earlier
+    stores = (_store_of(newer), _store_of(version))
+    return "" in stores or stores[0] == stores[1]
+
+
+def session_of(record: Record) -> str:
+    """Return the session that wrote a state, or "" if the record names no valid one."""
+    session = text_in(record.meta, SESSION)
+    return session if session and _SESSION.fullmatch(session) else ""
+
+
+def _store_of(record: Record) -> str:
+    return session_of(record)[-STORE_HEX:] or text_in(record.meta, STORE)
+
+
+def kept_label(state: Record) -> str:
+    """Return the label of the copy that keeps a predecessor's state. All nodes derive the same from its record.
+
+    A pre-existing file has a label of its own, because nothing may have compared it with its session's later states.
+    """
+    label = session_of(state) or f"{utc_label(state.hlc)}-{state.digest.hex()[:STORE_HEX]}"
+    return f"{label}-found" if state.hlc < SCANNED_MAX else label
+
+
+def states_of(ctx: Context, name: str) -> list[Record]:
+    """Return the whole versions of a name and the snapshots of its live file, newest first."""
+    retirements = Retirements(ctx)
+    indexes = filter(_is_snapshot, ctx.catalog.below(f"{INDEX_KIND}/{name}", EPOCH_RECORDS_MAX))
+    snapshots = [index for index in indexes if called(index.name) == name and not retirements.covers(index)]
+    live = (state for state in (*ctx.versions(name), *snapshots) if state.state is State.LIVE)
+    return sorted(live, key=lambda state: state.order, reverse=True)
+
+
+def _is_snapshot(record: Record) -> bool:
+    return is_index(record.name) and record.kind != WATCH_KIND and bool(text_in(record.meta, PAGES))
+
+
+def is_per_node_file(ctx: Context, name: str) -> bool:
+    kind = ctx.kind(name)
+    return kind is not None and kind.namespace == "node" and not is_folder(name)
 
 
 def lineage_of(store: StoreId) -> str:
@@ -63,26 +126,97 @@ class Lineages:
         self.ctx = ctx
         self._own = lineage_of(ctx.store)
         self._first_hlc = 0  # of the first version written since the agent started
+        self._store = ctx.store.hex()[:STORE_HEX]
+        self._session = ""
+        self._booted_hlc = 0  # the disk had no later record of this node when the agent started
+        self._identical: set[RecordKey] = set()  # other machines' versions with the content of this one's files
+        self._newest: dict[str, Record] = {}  # by stream, this session's last committed snapshot
+
+    def boot(self, event: Boot) -> None:
+        self._session = f"{utc_label(self.ctx.now_ms // 1000)}-{self._store}"
+        self._booted_hlc = max([event.last_hlc, *(entry.record.hlc for entry in event.pending)])
+
+    def on_record(self, record: Record) -> Declare | None:
+        """Note a committed record. If it shows that this disk was set back to an image, return the event that says so.
+
+        After the next start, the manifest alone could not tell this record from those that the image had.
+        """
+        if record.origin != self.ctx.node:
+            return None
+        if is_index(record.name) and session_of(record) == self._session:
+            if len(self._newest) >= REMEMBERED_MAX:
+                self._newest.clear()
+            self._newest[called(record.name)] = record
+        if not self._is_missing_from_image(record) or self._was_set_back(record):
+            return None
+        return Declare(0, _set_back_name(record), (("after", self._booted_hlc),))
+
+    def _is_missing_from_image(self, record: Record) -> bool:
+        """Whether another session on this store wrote a state later than everything that the disk had at the start."""
+        is_other_session = session_of(record) not in ("", self._session) and record.origin == self.ctx.node
+        return is_other_session and _store_of(record) == self._store and record.hlc > self._booted_hlc
+
+    def _was_set_back(self, state: Record) -> bool:
+        stated = self.ctx.current(_set_back_name(state))
+        return stated is not None and state.hlc > (number_in(stated.meta, "after") or 0)
+
+    def note_identical(self, version: Record) -> None:
+        """Note that this machine's file has exactly the content of a version, which proves that it continues it."""
+        is_own_name = version.origin == self.ctx.node and len(self._identical) < REMEMBERED_MAX
+        if is_own_name and not self.knows(version):
+            self._identical.add(version.key)
 
     def marked(self, record: Record, versions: Sequence[Record]) -> Record:
-        """Return the record with metadata on which of the name's `versions` (newest first) its writer knew."""
+        """Return the record with metadata on which states its writer knew. `versions` is newest first."""
+        has_session = self._needs_session(record)
+        if is_composite(record.name) and not has_session:
+            return record  # these have one version, and their stream orders them
         if record.hlc >= SCANNED_MAX:
             self._first_hlc = self._first_hlc or record.hlc
-        before = next((version for version in versions if self._precedes(version, record)), None)
-        fields = {LINEAGE: self._own if before is None else text_in(before.meta, LINEAGE)}
-        if SNAPSHOT_MARK in record.meta:
+        states = self._earlier_states(artifact_name(record.name)) if has_session else versions
+        with_lineage = (state for state in states if session_of(state) or not is_index(state.name))
+        chain = next(filter(self.knows, with_lineage), None)
+        fields = {LINEAGE: self._own if chain is None else text_in(chain.meta, LINEAGE)}
+        if has_session:
+            before = next(filter(self.knows, states), None)
             fields[UNSEEN] = ",".join(f"{after}-{until}" for after, until in self._intervals(record, before))
-        others = (item for item in record.meta if item[0] not in (LINEAGE, UNSEEN))
+            fields[SESSION] = self._session
+        others = (item for item in record.meta if item[0] not in (LINEAGE, UNSEEN, SESSION))
         return replace(record, meta=tuple(sorted((*others, *(item for item in fields.items() if item[1])))))
 
-    def _precedes(self, version: Record, record: Record) -> bool:
-        """Whether the new record succeeds `version`: it has the same writer, and this machine knew that version."""
+    def _needs_session(self, record: Record) -> bool:
+        if is_composite(record.name):
+            return _is_snapshot(record)
+        is_database = SNAPSHOT_MARK in record.meta or bool(text_in(record.meta, NOTE))
+        return is_database or is_per_node_file(self.ctx, record.name)
+
+    def _earlier_states(self, name: str) -> list[Record]:
+        """Return the states that a new one may succeed. A busy stream's snapshots are read only once per session."""
+        return [self._newest[name]] if name in self._newest else states_of(self.ctx, name)
+
+    def knows(self, version: Record) -> bool:
+        """Whether this machine's file succeeds a state: its disk wrote that state, or has had the same content."""
         ctx = self.ctx
         if version.state is not State.LIVE or ctx.writer(version.origin) != ctx.writer(ctx.node):
             return False
+        if version.key in self._identical:
+            return True
+        if not _store_of(version):
+            return self._had_bytes(version)
+        if _store_of(version) != self._store:
+            return ctx.states(version.digest) and self._is_at_its_path(version)
+        is_arriving = self._is_missing_from_image(version) and ctx.under_way(version)
+        return not (is_arriving or self._was_set_back(version))
+
+    def _is_at_its_path(self, version: Record) -> bool:
+        """Whether the user's file has a version's content. A private copy says nothing about that file."""
+        return any(version.name.endswith(f"/{place.path}") for place in self.ctx.places(version.digest))
+
+    def _had_bytes(self, version: Record) -> bool:
+        """Whether this store wrote or held a version whose record does not name its store."""
+        ctx = self.ctx
         lineage = text_in(version.meta, LINEAGE)
-        compared = version.digest.hex()[:KNOWN_HEX] in compared_with(record)
-        if lineage == self._own or self._is_recent(version) or compared:
+        if lineage == self._own or self._is_recent(version):
             return True
         statements = ctx.catalog.statements(version.digest)
         if ctx.states(version.digest) or any(holding.store == ctx.store for holding in statements):
@@ -102,3 +236,7 @@ class Lineages:
         if before is not None and self._is_recent(before):
             return inherited
         return [(before.hlc if before else 0, record.hlc), *inherited][:UNSEEN_MAX]
+
+
+def _set_back_name(state: Record) -> str:
+    return f"{SET_BACK}/{state.origin}/{session_of(state)}"

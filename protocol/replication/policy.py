@@ -18,7 +18,7 @@ from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.cleanups import Cleanups
-from protocol.replication.conflicts import continues
+from protocol.replication.conflicts import continues, is_delivered
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import is_root_peers_file
 from protocol.replication.pending import ReplicationBacklog
@@ -112,7 +112,11 @@ class Policy:
             return False
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
-        return not (record.conflict_of or self.series.copies_needed(record))  # readers have newer versions
+        return not (self._is_only_kept(record) or self.series.copies_needed(record))  # readers have newer versions
+
+    def _is_only_kept(self, record: Record) -> bool:
+        """Whether a version is a conflict copy that no program on this node expects as a file."""
+        return bool(record.conflict_of) and not is_delivered(self.ctx, record)
 
     def places_here(self, record: Record) -> bool:
         """Whether our store should hold this version."""
@@ -162,7 +166,7 @@ class Policy:
 
     def wished_path(self, record: Record) -> str | None:
         """Return the path in the root that a version's name maps to, or None if it must not be written there."""
-        if record.conflict_of or is_composite(record.name):
+        if self._is_only_kept(record) or is_composite(record.name):
             return None
         kind = self.ctx.kind(record.name)
         newest = next((v for v in self.ctx.versions(record.name) if v.state is State.LIVE), None)

@@ -1,7 +1,7 @@
 """Detects that a database was deleted and recreated, and keeps its earlier versions under separate names.
 
 Retention drops old versions because newer ones contain their rows, which is false after a reset. Each record therefore
-carries a row sample (`row_sample`), which a replacement machine can read too. An earlier version whose sampled rows
+carries a row sample (`row_sample`), because the old content may be elsewhere. An earlier version whose sampled rows
 the new one lacks is kept as `NAME~<its time>`. The record also lists the versions already compared.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.ingest.sqlite.row_sample import Sample, continues, sample
-from protocol.clock import SCANNED_MAX, stamp_ms
+from protocol.clock import utc_label
 from protocol.composites import Meta
 from protocol.names import name_apart
 from protocol.replication.lineage import KNOWN_HEX, NOTE, compared_with
@@ -152,6 +152,4 @@ def _short_digest(version: Record) -> str:
 
 def label_of(version: Record) -> str:
     """Return the UTC time of a version, as the suffix of the name under which it is kept after a reset."""
-    is_preexisting = version.hlc < SCANNED_MAX  # it then has the file's mtime in seconds instead of a timestamp
-    seconds = version.hlc if is_preexisting else stamp_ms(version.hlc) / 1000
-    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(seconds))
+    return utc_label(version.hlc)

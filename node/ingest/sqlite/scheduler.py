@@ -37,7 +37,7 @@ from node.ingest.stability import log_identity
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
 from protocol.events import Withdrawn
-from protocol.names import InvalidNameError, is_composite, name_of
+from protocol.names import InvalidNameError, name_of
 from protocol.values import SNAPSHOT_MARK, Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
 from storage.errors import StoreError
@@ -53,6 +53,7 @@ class _Attempt:
     """The facts that a snapshot's thread needs from the event loop."""
 
     history: Sequence[Record]  # newest first
+    to_compare: Sequence[Record]  # the versions for the reset check
     is_last_recorded: bool  # the last snapshot need not be repeated if the database is unchanged
     responsible_host: NodeId
     may_lock: bool
@@ -345,6 +346,7 @@ class SnapshotScheduler:
         history = self._history(database)
         attempt = _Attempt(
             history=history,
+            to_compare=self.versions_to_compare(database.kind, database.path),
             is_last_recorded=self._is_last_recorded(database),
             responsible_host=self.hosts.responsible_for(history),
             may_lock=self._may_lock(database, began),
@@ -432,6 +434,10 @@ class SnapshotScheduler:
             versions += [version for version in self._ingestor.manifest.versions(name) if version.origin in members]
         return sorted(versions, key=lambda version: version.hlc, reverse=True)
 
+    def versions_to_compare(self, kind: str, path: str) -> list[Record]:
+        """Return the versions that a reset check judges. No sample and no count of resets applies to a predecessor."""
+        return [version for version in self.versions(kind, path) if not self._ingestor.live.is_predecessors(version)]
+
     def _stream_heads(self, name: str) -> list[Record]:
         """Return the newest snapshot of a name's stream if a host on this root wrote it, or else nothing."""
         return [index for index in self._ingestor.live.newest(name) if index.origin in self.hosts.members()]
@@ -473,8 +479,7 @@ class SnapshotScheduler:
 
     def check_reset(self, path: str, copy: Path, versions: Sequence[Record]) -> ResetCheck:
         """Check whether a database was recreated since its earlier whole versions. Its stream makes its own check."""
-        whole = [version for version in versions if not is_composite(version.name)]
-        return self.reset_detector(path).check(copy, whole, self._is_stopping)
+        return self.reset_detector(path).check(copy, versions, self._is_stopping)
 
     def reset_detector(self, path: str) -> ResetDetector:
         """Return the one detector for a path, which counts the resets of whole snapshots and of the stream together."""
@@ -504,7 +509,7 @@ class SnapshotScheduler:
         copy, facts = self._copy(database, source, may_open=may_open, may_lock=attempt.may_lock)
         copied_at = time.monotonic()
         # Retention needs both facts to keep older data: whether the database was recreated, and how much is in use.
-        reset = self.check_reset(database.path, copy, attempt.history)
+        reset = self.check_reset(database.path, copy, attempt.to_compare)
         with copy.open("rb") as file:
             used = used_meta(file.read(HEADER_BYTES), os.fstat(file.fileno()).st_size)
         accepted = self._ingestor.blobstore.accept_temp_file(copy, mode)

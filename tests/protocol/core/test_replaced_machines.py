@@ -110,12 +110,12 @@ def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
     assert kept_by_a_holder(old, new[-1]) == {NAME: bare(new[-1])}
 
 
-def test_a_new_machine_that_compared_its_database_with_the_old_one_continues_it() -> None:
+def test_a_new_machine_that_only_compared_sampled_rows_does_not_continue_the_old_database() -> None:
     old = machine("old").accepted(NAME, 1, meta=DATABASE)
     beta = machine("new", 5_000, (old,))
     beta.accepted(NAME, 2, meta=(*DATABASE, (NOTE, f"/{old.digest.hex()[:KNOWN_HEX]}")))
     last = beta.accepted(NAME, 3, meta=DATABASE)
-    assert kept_by_a_holder(old, last) == {NAME: bare(last)}
+    assert kept_by_a_holder(old, last) == {NAME: bare(last), APART: bare(old)}
 
 
 def test_a_machine_restored_from_an_image_does_not_supersede_the_games_played_since() -> None:

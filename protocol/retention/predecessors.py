@@ -1,0 +1,220 @@
+"""Keeps the last state of a file whose machine was replaced under its name, or restored from an image.
+
+A *state* is a whole version or a snapshot. If a writer's newest state does not descend from an older one (see
+`lineage`), a *predecessor* wrote that one. Its last state that has reached a holder is recorded again as
+`NAME~<its session>`. The copy has the original's timestamps and origin, so all nodes create identical records, and the
+copy does not depend on the successor's survival. A later state that turns up gets the same name, and so the same file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from protocol.clock import utc_label
+from protocol.composites import AFTER, artifact_name, is_index, position_of
+from protocol.events import Declare
+from protocol.names import called, is_composite, name_apart
+from protocol.replication import conflicts
+from protocol.replication.lineage import descends, kept_label, session_of, states_of
+from protocol.retention.live_retention import LivePolicy
+from protocol.streams import pruning
+from protocol.streams.marks import is_paged
+from protocol.streams.view import StreamView
+from protocol.values import Batch, Record, Rows, State
+
+RETRY_MS_MIN, RETRY_MS_MAX = 500, 60_000  # between checks of a state that lacks content, which may never arrive
+CHECKS_PER_TICK = 100  # each reads all states of a name
+NAMES_MAX = 100_000  # remembered sessions; a forgotten one costs one more check
+
+
+def former_states(view: StreamView, states: Sequence[Record]) -> list[Record]:
+    """Return the states that predecessors wrote, newest first. A successor of an older release keeps them itself."""
+    newest_by_writer: dict[str, Record] = {}
+    former = []
+    for state in states:
+        newest = newest_by_writer.setdefault(view.ctx.writer(state.origin), state)
+        if session_of(newest) and not descends(newest, state):
+            former.append(state)
+    return former
+
+
+def last_states(view: StreamView, former: Sequence[Record]) -> list[Record]:
+    """Return each predecessor's last stored state, and its later ones, which were only half sent."""
+    stored: list[Record] = []
+    last = []
+    for state in former:
+        if any(conflicts.continues(view.ctx, newer, state) for newer in reversed(stored)):
+            continue
+        last.append(state)
+        if _is_stored(view, state):
+            stored.append(state)
+    return last
+
+
+def _records_of(view: StreamView, state: Record) -> list[Record]:
+    """Return the records of a state's content, or nothing if one of them is missing."""
+    return (view.whole(state) or []) if is_index(state.name) else [state]
+
+
+def _is_stored(view: StreamView, state: Record) -> bool:
+    records = _records_of(view, state)
+    return bool(records) and all(_has_holder(view, record) for record in records)
+
+
+def _has_holder(view: StreamView, record: Record) -> bool:
+    """Whether a record's content can be read. Its origin's holding does not count: that was the former machine's."""
+    if view.backlog.has_bytes(record.digest) or view.backlog.is_backed_up(record):
+        return True
+    others = (held for held in view.backlog.copies_of(record.digest) if held.node != record.origin)
+    return any(view.members.counts(held.node, held.store) for held in others)
+
+
+def _kept_name(index: Record) -> str:
+    return name_apart(called(index.name), kept_label(index))
+
+
+def _renamed(record: Record, stream: str) -> Record:
+    """Return a part or an index as a record of another stream, in which it continues no earlier epoch."""
+    prefix = record.name.partition("/")[0]
+    meta = tuple(item for item in record.meta if item[0] != AFTER)
+    return replace(record, name=f"{prefix}/{stream}/{position_of(record.name)}", meta=meta)
+
+
+def is_kept(view: StreamView, state: Record) -> bool:
+    """Whether a state or a later one of its session has a copy, or had one until a user deleted it."""
+    ctx = view.ctx
+    if not is_index(state.name):
+        return conflicts.conflict_of(ctx, state) is not None or conflicts.is_meant(ctx, ctx.versions(state.name), state)
+    name = _kept_name(state)
+    copy = _renamed(state, name)
+    if view.retirements.covers(copy) or view.whole(copy) is not None:
+        return True
+    if not session_of(state) and _was_kept_by_older_release(view, state):
+        return True
+    later = (version for version in ctx.versions(name) if version.order > state.order)
+    return any(version.state is State.DELETED or _is_stored(view, version) for version in later)
+
+
+def _was_kept_by_older_release(view: StreamView, index: Record) -> bool:
+    """Whether the stream `NAME~<the snapshot's time>` has inherited this index."""
+    prefix = name_apart(called(index.name), utc_label(index.hlc))
+    sharers = (record for record in view.ctx.catalog.sharers(index.digest) if not is_index(record.name))
+    return any(called(record.name).startswith(prefix) for record in sharers)
+
+
+def retire_history(view: StreamView, stream: str, policy: LivePolicy) -> list[Declare]:
+    """Retire the predecessors' snapshots that are too old for the policy, once their last states are kept and durable.
+
+    A last snapshot stays for a day after its successor's start, so that its holders know the copy's records by then.
+    """
+    ctx = view.ctx
+    states = states_of(ctx, stream)
+    former = former_states(view, states)
+    if not former or not view.is_up_to_date():
+        return []
+    last = last_states(view, former)
+    safe = [state for state in last if is_kept(view, state) and _is_durable(view, state)]
+    staying = set(policy.by_age(former, ctx.now_ms))
+    day_ago = utc_label((ctx.now_ms - pruning.GRACE_MS) // 1000)
+    old_sessions = {session_of(state): state for state in states if "" < session_of(state) < day_ago}
+    for state in last:
+        successors = (each for each in old_sessions.values() if each.order > state.order and not descends(each, state))
+        if state not in safe or not any(successors):
+            staying.add(state)
+    leaving = (state for state in former if is_index(state.name) and state not in staying)
+    surplus = [index for index in leaving if any(index == s or conflicts.continues(ctx, s, index) for s in safe)]
+    return pruning.retire_snapshots(view, stream, surplus)
+
+
+def _is_durable(view: StreamView, state: Record) -> bool:
+    return _is_stored(view, state) and view.has_copies(_records_of(view, state))
+
+
+class _Check(NamedTuple):
+    due_ms: int = 0
+    pause_ms: int = RETRY_MS_MIN  # until the next one, if this one leaves a state without a copy
+
+
+class Predecessors:
+    """Records the missing copies on the successor and on the holders. It checks a name when its session changes."""
+
+    def __init__(self, view: StreamView, tell: Callable[[Rows], None]) -> None:
+        self._view = view
+        self._ctx = view.ctx
+        self._tell = tell
+        self._sessions: dict[str, str] = {}  # by name, the session of its newest state at the last check
+        self._checks: dict[str, _Check] = {}  # by name
+        self._swept: Record | None = None  # the sweep's previous record
+
+    def before_commit(self, record: Record) -> None:
+        """Record the copies that this node's new state calls for, so that its peers hear of them first."""
+        name = artifact_name(record.name)
+        if session_of(record) in ("", self._sessions.get(name)):
+            return
+        if earlier := states_of(self._ctx, name):
+            self._check(name, sorted([record, *earlier], key=lambda state: state.order, reverse=True))
+
+    def on_record(self, record: Record) -> None:
+        """Check a name after a state from another session has been committed."""
+        name = artifact_name(record.name)
+        is_part = is_composite(record.name) and not is_index(record.name)
+        if is_part or session_of(record) == self._sessions.get(name, ""):
+            return
+        if name not in self._sessions and not is_index(record.name) and len(self._ctx.versions(name)) < 2:
+            return  # most files are written once, and a new node receives a million
+        self._checks[name] = _Check()
+
+    def on_swept(self, record: Record) -> None:
+        """Check each stream, and each name with two sessions, once after a start: a copy may have been due."""
+        before = self._swept
+        self._swept = record
+        is_mixed = before is not None and before.name == record.name and session_of(before) != session_of(record)
+        if (is_mixed or (is_index(record.name) and is_paged(record))) and called(record.name) not in self._sessions:
+            self._checks.setdefault(called(record.name), _Check())
+
+    def tick(self) -> None:
+        due = [name for name, check in self._checks.items() if check.due_ms <= self._ctx.now_ms]
+        for name in due[:CHECKS_PER_TICK]:
+            self._check(name, states_of(self._ctx, name))
+
+    def _check(self, name: str, states: Sequence[Record]) -> None:
+        """Record a name's missing copies. The check is repeated until none is missing, because a commit can fail."""
+        view = self._view
+        check = self._checks.pop(name, _Check())
+        if len(self._sessions) >= NAMES_MAX:
+            self._sessions.clear()
+        self._sessions[name] = session_of(states[0]) if states else ""
+        if self._ctx.scope is not None:
+            return  # the members keep a guest's states
+        last = last_states(view, former_states(view, states))
+        missing = [state for state in last if _needs_copy(view, state, states[0])]
+        for state in missing:
+            is_ours = state.origin == self._ctx.node or view.backlog.has_bytes(state.digest)
+            if is_ours and _is_stored(view, state):
+                self._keep(state)
+        if missing:
+            self._checks[name] = _Check(self._ctx.now_ms + check.pause_ms, min(2 * check.pause_ms, RETRY_MS_MAX))
+
+    def _keep(self, state: Record) -> None:
+        if is_index(state.name):
+            name = _kept_name(state)
+            copies = [_renamed(record, name) for record in _records_of(self._view, state)]
+        else:
+            copies = [conflicts.copy_of(self._ctx, state)]
+        rows = Rows(tuple(copy for copy in copies if not self._ctx.knows_record(copy)))
+
+        def done() -> None:
+            self._tell(rows)
+            message = f"another machine writes {called(state.name)} now; its previous content is kept as"
+            self._ctx.report("warning", "begun_anew", f"{message} {called(copies[-1].name)}")
+
+        self._ctx.commit(Batch(rows), done)
+
+
+def _needs_copy(view: StreamView, state: Record, newest: Record) -> bool:
+    """Whether a last state lacks its copy. A whole version needs none while the name has the same content."""
+    if not is_index(state.name) and (state.digest == newest.digest or not conflicts.are_kept(view.ctx, state.name)):
+        return False
+    return not is_kept(view, state)
