@@ -116,7 +116,6 @@ class NodeCore:
         self.retention = Retention(
             ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
-        self.predecessors = Predecessors(self.streams, self._tell)
         self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
         self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._enqueue_again)
         self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
@@ -162,6 +161,7 @@ class NodeCore:
         self.outbound.parts_in_turn = partial(parts_in_turn, self.streams)
         self.evacuation.turns = partial(turns, self.streams)
         self.swarms.tell_pieces = self.outbound.on_pieces
+        self.predecessors = Predecessors(self.streams, self._tell)
         self.acceptance.keep_predecessors = self.predecessors.before_commit
         self.acceptance.spare = self.releases.on_spare
         self.publications.replaced_by = self.sweep.relocation.replaced_by
@@ -359,7 +359,7 @@ class NodeCore:
         self.inbound.tick()
         self.sync_requests.tick()
         self.swarms.tick()
-        self.predecessors.tick()
+        self.predecessors.tick(self.anti_entropy.is_receiving_backlog())
         self.retention.tick()
         self.deletions.tick()
         self.rotation.tick()

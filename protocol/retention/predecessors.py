@@ -159,12 +159,14 @@ class Predecessors:
     def on_record(self, record: Record) -> None:
         """Check a name after a state from another session has been committed."""
         name = artifact_name(record.name)
-        is_part = is_composite(record.name) and not is_index(record.name)
-        if is_part or session_of(record) == self._sessions.get(name, ""):
-            return
-        if name not in self._sessions and not is_index(record.name) and len(self._ctx.versions(name)) < 2:
-            return  # most files are written once, and a new node receives a million
-        self._checks[name] = _Check()
+        if name in self._sessions:
+            is_due = session_of(record) != self._sessions[name] and (name == record.name or is_paged(record))
+        elif is_composite(record.name):
+            is_due = is_paged(record)
+        else:  # most files are written once, and a new node receives a million
+            is_due = bool(session_of(record)) and len(self._ctx.versions(name)) > 1
+        if is_due:
+            self._checks[name] = _Check()
 
     def on_swept(self, record: Record) -> None:
         """Check each stream, and each name with two sessions, once after a start: a copy may have been due."""
@@ -174,7 +176,9 @@ class Predecessors:
         if (is_mixed or (is_index(record.name) and is_paged(record))) and called(record.name) not in self._sessions:
             self._checks.setdefault(called(record.name), _Check())
 
-    def tick(self) -> None:
+    def tick(self, is_catching_up: bool) -> None:
+        if is_catching_up:
+            return  # later states and their copies may be about to arrive
         due = [name for name, check in self._checks.items() if check.due_ms <= self._ctx.now_ms]
         for name in due[:CHECKS_PER_TICK]:
             self._check(name, states_of(self._ctx, name))
@@ -191,8 +195,9 @@ class Predecessors:
         last = last_states(view, former_states(view, states))
         missing = [state for state in last if _needs_copy(view, state, states[0])]
         for state in missing:
-            is_ours = state.origin == self._ctx.node or view.backlog.has_bytes(state.digest)
-            if is_ours and _is_stored(view, state):
+            is_ours = state.origin == self._ctx.node or self._ctx.holds(state.digest)
+            is_overdue = check.pause_ms > conflicts.WRITER_MS  # its holders may run an older release
+            if (is_ours or is_overdue) and _is_stored(view, state):
                 self._keep(state)
         if missing:
             self._checks[name] = _Check(self._ctx.now_ms + check.pause_ms, min(2 * check.pause_ms, RETRY_MS_MAX))

@@ -7,12 +7,12 @@ whole on the disks, unless faults destroyed as many copies of a part as its poli
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 
 from protocol.composites import Position, position_of, retired_epoch, retirement_name, retirement_of
 from protocol.holds import HELD, hold_of
-from protocol.names import OWN_FOLDER, called, is_composite
+from protocol.names import INDEX_KIND, OWN_FOLDER, called, is_composite
 from protocol.values import NO_DIGEST, Digest, NodeId, Record
 from simulations.checks.failures import Failure
 from simulations.checks.oracle import Oracle
@@ -96,6 +96,30 @@ class SnapshotRules:
         for distance, snapshot in enumerate(self.snapshots[head.name].lineage()):
             snapshot.released |= is_replaced and distance >= keep
             is_replaced = is_replaced or self._was_replicated(snapshot, head)
+
+    def retiring_predecessors(self, stream: str) -> None:
+        """Release the ancestors of each snapshot that has a copy, and promise that copy in its place."""
+        for name, snapshot in list(self.snapshots.items()):
+            for copy in self._copies_of(snapshot, self.oracle.by_name) if called(name) == stream else ():
+                self.snapshots.setdefault(copy, replace(snapshot, name=copy, parent=None))
+                for ancestor in snapshot.lineage():
+                    ancestor.released = True
+
+    def _copies_of(self, snapshot: TrueSnapshot, names: Iterable[str]) -> list[str]:
+        """Return the indexes among `names` that are the last of a copy `NAME~…`, and have a snapshot's position."""
+        prefix = f"{INDEX_KIND}/{called(snapshot.name)}~"
+        last = {name.rpartition("/")[0]: name for name in sorted(each for each in names if each.startswith(prefix))}
+        return [name for name in last.values() if position_of(name) == snapshot.position]
+
+    def lacks_copy(self, head: Record, disk: LocalDisk) -> bool:
+        """Whether a manifest has no copy of a replaced machine's last promised snapshot, or of a later one."""
+        epoch = position_of(head.name).epoch
+        line = (each for each in self.snapshots[head.name].lineage() if each.position.epoch == epoch)
+        last = next((each for each in line if each.promised), None)
+        if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
+            return False
+        later = (each for each in self.snapshots.values() if last in each.lineage())
+        return not any(self._copies_of(each, disk.catalog.tables.names) for each in later)
 
     def deleting(self, stream: str, node: NodeId) -> None:
         """Release the snapshots that a deleting node knew of, and the earlier ones of their epochs."""

@@ -12,7 +12,7 @@ from protocol.composites import position_of
 from protocol.effects import Answer, Referenced, Source
 from protocol.events import Await, CatchUp, Put
 from protocol.names import held_path
-from protocol.retention import live_expiry
+from protocol.retention import live_expiry, predecessors
 from protocol.streams import pruning
 from protocol.streams.writer import EpochWriter, MissingPartsError
 from protocol.values import Digest, NodeId, Record
@@ -22,7 +22,7 @@ from simulations.engine.disks import LocalDisk
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.workloads.options import Options
-from simulations.workloads.policies import described, policy_of
+from simulations.workloads.policies import LIVE_POLICY, described, policy_of
 from simulations.workloads.programs import WAIT_MS, Program, RefusedError, Step, accepted, declare, run_program
 from simulations.workloads.sources import Database, Directory, DirectoryArtifact, Piece
 
@@ -50,6 +50,7 @@ class Job:
     settled: bool = False  # its source no longer changes, and its last pruning had nothing to do
     stored: set[Digest] = field(default_factory=set)  # the pieces that a snapshot has needed
     disk: LocalDisk | None = None  # the source is lost with this disk
+    successor: Job | None = None  # on the machine that has replaced this one
 
 
 class StreamWriters:
@@ -146,9 +147,23 @@ class StreamWriters:
             if not job.closed and job.node.is_ready() and job.life != job.node.life:
                 job.node.count_hit("stream_restarted")
                 self._start(job)
+        for job in list(self.jobs):
+            self._begin_again_if_replaced(job)
         for node in self._ready() if self._expiry_ms else ():
             for stream in self._sources:
                 self._expire(node, stream)
+
+    def _begin_again_if_replaced(self, job: Job) -> None:
+        """Begin an empty database on the machine that has taken the name of a database's writer."""
+        node = job.node
+        if not isinstance(job.source, Database) or job.closing or job.successor or node.disk is job.disk:
+            return
+        is_writing = any((other.stream, other.node) == (job.stream, node) and not other.closed for other in self.jobs)
+        if node.is_ready() and not (is_writing or self._expiry_ms):
+            job.successor = Job(job.stream, node, Database(self.random), disk=node.disk)
+            node.count_hit("database_succeeded")
+            self.jobs.append(job.successor)
+            self._start(job.successor)
 
     def _expire(self, node: SimNode, stream: str) -> None:
         """Let a node apply `expire_after` to a database, as `node.live.replicas` does."""
@@ -268,7 +283,11 @@ class StreamWriters:
                 job.node.count_hit("snapshot_durable")
                 self.rules.counted_for_pruning(index)
             self.rules.pruning(head, keep)
-        return answers + (yield writer.prune(policy, ended))
+        answers = answers + (yield writer.prune(policy, ended))
+        if retirements := predecessors.retire_history(job.node.core.streams, job.stream, LIVE_POLICY):
+            self.rules.retiring_predecessors(job.stream)
+            answers += yield retirements
+        return answers
 
     # --- the end of the run ---
 
@@ -278,6 +297,9 @@ class StreamWriters:
         problems = [f"the writer of {job.stream} on {job.node.name} is not done" for job in jobs if not job.settled]
         for node in (node for node in living if node.is_recent and self._sources):
             problems += self.rules.garbage(node.name, node.disk, node.clock_ms())
+        for job in self.jobs:
+            if job.head is not None and job.successor in jobs and self.rules.lacks_copy(job.head, job.node.disk):
+                problems.append(f"the last snapshot of {job.stream} on the former {job.node.name} has no copy")
         if self._expiry_ms and self.env.schedule.now_ms < self.options.busy_ms + self._expiry_ms + EXPIRY_MS:
             problems.append("the databases have not expired yet")
         return problems or [problem for job in jobs for problem in self._problems_of(job)]

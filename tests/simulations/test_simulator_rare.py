@@ -20,6 +20,7 @@ RUNS_MAX = 40
         ("runs", "run_attacked", lambda world: world.options.intruder),
         ("runs", "run_hold_released", lambda world: True),
         ("shards", "agent_missed_saves", lambda world: any(run.is_counted for run in world.jobs.runs)),
+        ("streams", "database_succeeded", lambda world: world.options.databases),
         ("streams", "stream_expired", lambda world: world.options.databases and world.options.shape.expire_seconds),
     ],
 )

@@ -1,0 +1,122 @@
+"""A trainer that globs its root finds each game once, however the player's machine is replaced."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet, LocalFleetError
+from tests.support.agents import GENEROUS_SECONDS, running, started, stopped
+
+pytestmark = pytest.mark.processes
+HOSTS = {"a": {"role": "training"}, "b": {}, "player": {"ephemeral": True}, "late": {"role": "training"}}
+KINDS = {
+    "game": {"roles": ["training"]},
+    "record": {"paths": ["records/*"], "namespace": "node", "roles": ["training"]},
+}
+# The bytes of one game. A file of more than `copy_max` has only a stream, and `records/closed.db` is a plain file.
+DATABASES = {"games/small.db": 100, "games/large.db": 300_000, "records/closed.db": 100}
+LOGS = {"records/small.jsonl": 100, "records/large.jsonl": 300_000}
+TEMPLATE = """PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS games(id, moves);
+    CREATE TABLE IF NOT EXISTS openings AS WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 500)
+    SELECT k, printf('the opening that has the number %040d', k) FROM n"""
+
+
+@contextmanager
+def playing(root: Path, played: list[str]) -> Iterator[None]:
+    """Add a game to each file, and keep the large log open. All databases have the same rows in their largest table."""
+    for path, size in DATABASES.items():
+        (root / path).parent.mkdir(exist_ok=True)
+        played.append(f"{path}:{len(played)}")
+        with closing(sqlite3.connect(root / path, timeout=GENEROUS_SECONDS)) as database, database:
+            database.executescript(TEMPLATE)
+            database.execute("INSERT INTO games VALUES (?, ?)", (played[-1], os.urandom(size)))
+    with ExitStack() as files:
+        for path, size in LOGS.items():
+            played.append(f"{path}:{len(played)}")
+            log = files.enter_context((root / path).open("a"))
+            print(played[-1], os.urandom(size).hex(), file=log, flush=True)
+            if "small" in path:
+                log.close()
+        yield
+
+
+def play(fleet: LocalFleet, played: list[str]) -> None:
+    with playing(fleet.nodes["player"].root, played):
+        fleet.ask("player", "safe", deadline_seconds=2)
+    assert fleet.ask("player", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+
+
+def games_in(root: Path) -> list[str]:
+    games = []
+    with suppress(OSError, sqlite3.OperationalError):  # the file is being replaced
+        for path in root.glob("peers/player/*/*.db"):
+            with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
+                games += [game for (game,) in database.execute("SELECT id FROM games")]
+        for path in root.glob("peers/player/*/*.jsonl"):
+            games += [line.split()[0] for line in path.read_text().splitlines()]
+    return sorted(games)
+
+
+def finds(fleet: LocalFleet, node: str, games: list[str]) -> None:
+    root = fleet.nodes[node].root
+    with suppress(LocalFleetError):
+        fleet.until(lambda: games_in(root) == sorted(games), f"{node} has every game", 25)
+        return
+    assert games_in(root) == sorted(games), sorted(path.name for path in root.glob("peers/**/*.*"))
+
+
+def take_image(fleet: LocalFleet) -> None:
+    fleet.kill("player")
+    shutil.copytree(fleet.nodes["player"].folder, fleet.folder / "image", ignore=shutil.ignore_patterns("*.sock"))
+
+
+def replace_player(fleet: LocalFleet) -> None:
+    fleet.kill("player")
+    shutil.rmtree(fleet.nodes["player"].folder)
+    shutil.copytree(fleet.folder / "image", fleet.nodes["player"].folder)
+
+
+@pytest.mark.parametrize("lives", [2, pytest.param(6, marks=pytest.mark.soak)])
+def test_trainers_find_the_games_of_every_machine_that_had_a_name_once(lives: int) -> None:
+    played: list[str] = []
+    with running(HOSTS, {"kinds": KINDS}, only=("a", "b", "late"), copy_max="256 KiB") as fleet:
+        fleet.terminate("late")
+        take_image(fleet)  # it has only the certificate, so each machine gets a new store
+        for life in range(lives):
+            replace_player(fleet)
+            if life in (2, 4):  # it writes before it has heard of its predecessor
+                with stopped(fleet, "a", "b"):
+                    fleet.start("player")
+                    fleet.ask("player", "safe", deadline_seconds=1)
+                    with playing(fleet.nodes["player"].root, played):
+                        fleet.ask("player", "safe", deadline_seconds=2)
+                fleet.until(fleet.meshed, "the player is connected", GENEROUS_SECONDS)
+            else:
+                started(fleet, "player")
+            play(fleet, played)
+            play(fleet, played)
+        fleet.kill("player")
+        finds(fleet, "a", played)
+        fleet.start("late")
+        finds(fleet, "late", played)
+
+
+@pytest.mark.soak
+def test_the_games_since_an_image_stay_when_the_machine_is_restored() -> None:
+    played: list[str] = []
+    with running(HOSTS, {"kinds": KINDS}, copy_max="256 KiB") as fleet:
+        play(fleet, played)
+        imaged = list(played)
+        take_image(fleet)
+        for _ in range(2):
+            started(fleet, "player")
+            play(fleet, played)
+            replace_player(fleet)
+        finds(fleet, "a", played + imaged)
