@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 
 from protocol.clock import stamp_ms
 from protocol.composites import position_of
 from protocol.holds import Cause
 from protocol.names import called, folder_name, is_composite
+from protocol.replication.lineage import STORE
 from protocol.replication.protected_copies import USED, halvings, until_ms
 from protocol.replication.removals import standing
 from protocol.retention import keeping
@@ -49,7 +51,7 @@ def protected_in(view: StreamView, stream: str, writer: NodeId = "") -> list[Pro
     # Pruning has since made neighbors of snapshots that were not, so the time before the last decision is closed.
     decided_ms = max((hold.until_ms - holding.PROTECTED_MS for hold in own), default=0)
     undecided = [record for record in history if stamp_ms(record.hlc) >= min(decided_ms, now_ms)]
-    for before, after in (*halvings(undecided, data_bytes), *halvings(undecided, file_count)):
+    for before, after in _losses(undecided):
         if is_composite(before.name):
             hold = holding.protection(before, Cause.SHRANK, stamp_ms(after.hlc))
             holds.setdefault(hold.position, hold)
@@ -60,6 +62,14 @@ def protected_in(view: StreamView, stream: str, writer: NodeId = "") -> list[Pro
             point = Point(index, index.digest, stamp_ms(index.hlc), (data_bytes(index),))
             found.append(Protected(point, hold, recorded=hold in recorded, durable=view.was_replicated(index)))
     return found
+
+
+def _losses(history: Sequence[Record]) -> list[tuple[Record, Record]]:
+    """Return the states before and after each loss of half. A new machine's smaller database is no loss."""
+    losses = []
+    for _, states in groupby(history, key=lambda record: text_in(record.meta, STORE)):
+        losses += halvings(list(states), data_bytes)
+    return losses + halvings(history, file_count)
 
 
 def kept(view: StreamView, protected: Sequence[Protected]) -> list[keeping.Kept]:

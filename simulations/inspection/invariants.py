@@ -7,7 +7,9 @@ that of an idle cluster.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from protocol import messages as m
 from protocol.clock import SCANNED_MAX
@@ -28,6 +30,7 @@ from simulations.engine.manifest import CELLS, SharedSketch
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
+KEPT_LABEL = re.compile(r"~[0-9]{8}T[0-9]{6}Z-[0-9a-f]{8}(?=/)")
 POLL_MS = 1_000
 NODES_PER_CHECK = 2  # round-robin
 NODES_AT_END = 50  # each check rebuilds a sketch, and a large cluster's nodes were already compared
@@ -144,7 +147,8 @@ class Inspection:
             self._prints[self._fingerprints.of(record)] = None
             # a conflict copy reuses a stamp
             if record.origin == node and record.hlc >= SCANNED_MAX and not record.conflict_of:
-                self._stamped_version(node, record)
+                # A predecessor's snapshot keeps its stamps too, so its copy must be the same row under another name.
+                self._stamped_version(node, replace(record, name=KEPT_LABEL.sub("", record.name)))
         for holding in batch.rows.holdings:
             self._prints[self._fingerprints.of(holding)] = None
             if holding.node == node:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet, LocalFleetError
-from tests.support.agents import GENEROUS_SECONDS, running, started, stopped
+from tests.support.agents import GENEROUS_SECONDS, lines, running, started, stopped
 
 pytestmark = pytest.mark.processes
 HOSTS = {"a": {"role": "training"}, "b": {}, "player": {"ephemeral": True}, "late": {"role": "training"}}
@@ -102,6 +102,7 @@ def test_trainers_find_the_games_of_every_machine_that_had_a_name_once(lives: in
                 started(fleet, "player")
             play(fleet, played)
             play(fleet, played)
+        assert not [line for line in lines(fleet, "player") if "snapshot_protected" in line or "Traceback" in line]
         fleet.kill("player")
         finds(fleet, "a", played)
         fleet.start("late")
