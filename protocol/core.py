@@ -41,6 +41,7 @@ from protocol.maintenance.own_parts import OwnParts
 from protocol.maintenance.shared_root import SharedRootPeers
 from protocol.maintenance.snapshot_apply import SnapshotApplier
 from protocol.maintenance.sweep import Sweep
+from protocol.replication import cleanups
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import Deletions
@@ -165,6 +166,7 @@ class NodeCore:
         self.acceptance.keep_predecessors = self.predecessors.before_commit
         self.acceptance.spare = self.releases.on_spare
         self.publications.replaced_by = self.sweep.relocation.replaced_by
+        self.acceptance.reclaim_path = self._reclaim_path
 
     def _handler_of_each_event(self) -> dict[type, Callable[[Any], None]]:
         return {
@@ -483,6 +485,14 @@ class NodeCore:
         if self.backlog.is_alone:
             self.backlog.backups.on_verified(event)
             self.backlog.answer_backed_up()
+
+    def _reclaim_path(self, newest: Record) -> None:
+        """Fetch or publish a version whose path has a withheld file. A deletion before that write was no clean-up."""
+        if not self.policy.reclaims_path(newest):
+            return
+        if self.policy.cleanups.covers(newest):
+            self.acceptance.declare(self.policy.cleanups.declaration(newest.name, cleanups.NOTHING))
+        self.inbound.consider(newest, waited=True)
 
     def _refetch(self, rows: Rows) -> None:
         """Fetch a lost or damaged local copy again, but only if the other copies are too few."""

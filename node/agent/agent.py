@@ -74,6 +74,7 @@ from protocol.effects import Report
 from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND, Fleet, Host, split_address
 from protocol.replication.exposure import Exposure
+from protocol.replication.withholding import recorded_as
 from protocol.streams.durability import Demand, is_durable
 from protocol.values import Batch, Digest, Place, Record
 from protocol.verdict import MemberVerdict
@@ -366,6 +367,7 @@ class Agent(AgentContext):
             self._is_durable,
             self.committer.committed,
             self.clock,
+            lambda name: recorded_as(self.core.ctx, name),
         )
 
     def _is_durable(self, digest: Digest) -> bool:

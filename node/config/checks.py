@@ -397,6 +397,11 @@ def _check_roles(fleet: Fleet, findings: Findings) -> None:
     """Check that every role that a kind names has a host that can store replicas."""
     roles = sorted({host.role for host in fleet.hosts.values()})
     for kind in fleet.kinds:
+        for index, role in enumerate(kind.publishers):
+            if role not in roles:
+                hint = did_you_mean(role, roles, "Files from other roles never become the newest version.")
+                where: Path = ("kinds", kind.name, "publishers", index)
+                findings.warning(where, f"no listed host has the role {role}", hint, role)
         for index, role in enumerate(kind.roles):
             here: Path = ("kinds", kind.name, "roles", index)
             hosts = [host for host in fleet.hosts.values() if host.role == role]

@@ -80,6 +80,8 @@ def _policy_obstacle(context: AgentContext, request: Request, has_snapshots: boo
     archive_name = folder_name(request.name)
     if kind.name == WATCH_KIND:
         return f"the kind {kind.name} is for watched directories"
+    if kind.publishers:
+        return f"the kind {kind.name} has `publishers`"
     if kind.newest_kept and series_of(archive_name) is not None:
         return f"it is a numbered checkpoint, and the kind {kind.name} has `keep`"
     if kind.expire_after_seconds is not None or kind.delete == "propagate":

@@ -35,6 +35,7 @@ class Ingested:
     reset: ResetCheck = field(default_factory=ResetCheck)
     meta: tuple[tuple[str, str | int], ...] = ()
     saved_ns: int = 0  # when a checkpoint directory was saved; 0 means its mtime
+    target: str = ""  # of a symlink, relative to the root
 
 
 class IngestContext(Protocol):
@@ -58,6 +59,10 @@ class IngestContext(Protocol):
 
     def without_folders(self) -> Sequence[NodeId]:
         """Return the members that do not support directory artifacts."""
+        ...
+
+    def recorded_as(self, name: str, /) -> str:
+        """Return the name under which the core records this node's whole files of a name."""
         ...
 
     def is_durable(self, digest: Digest, /) -> bool: ...

@@ -22,6 +22,7 @@ from typing import Any
 from node.ingest import open_logs, overwrites
 from node.ingest.checkpoints.ingest import CheckpointIngestor
 from node.ingest.context import Ingested
+from node.ingest.cut_files import cut_meta
 from node.ingest.failures import Failures
 from node.ingest.found import Found
 from node.ingest.inventory import InventoryTask
@@ -64,6 +65,7 @@ REPLICAS_FACT = "replica_folders"
 ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
 NUMBER = re.compile(r"\d+")  # ignored when deduplicating messages, because the free space differs at each attempt
 TROUBLES_MAX = 10_000  # files whose failure is logged only once; further ones are logged at each attempt
+LINKS_MAX = 10_000  # remembered targets of symlinks; the periodic scan finds changes behind the others
 WAL_WAIT_SECONDS = 0.2  # polling interval while the WAL is full
 
 
@@ -100,6 +102,7 @@ class Ingestor:
     is_durable: Callable[[Digest], bool] = lambda digest: True
     committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # waits for all posted events to commit or fail
     clock: SteadyClock = field(default_factory=SteadyClock)
+    recorded_as: Callable[[str], str] = lambda name: name  # differs on a node that may not publish the name
     # set by the speculative uploader
     rank_alias: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()
     watcher: Watcher | None = None
@@ -123,6 +126,7 @@ class Ingestor:
     failures: Failures = field(default_factory=Failures)
     changing: dict[str, None] = field(default_factory=dict)  # files that changed while read, awaiting a retry
     unlink_held: set[str] = field(default_factory=set)  # the agent's hard links that were missing at the last check
+    links: dict[str, set[str]] = field(default_factory=dict)  # the ingested symlinks, by their target's path
     missing_due_seconds: float = 0.0
     pace: open_logs.CopyThrottle = field(default_factory=open_logs.CopyThrottle)
     put_at: float = 0.0  # the wall-clock time of the last ingestion
@@ -391,6 +395,9 @@ class Ingestor:
                 again = self.queue.get(found.path)
                 if again is not None and again in (found, replace(found, live=False)):
                     del self.queue[found.path]
+                if self.watcher is not None:
+                    for link in self.links.get(found.path, ()):
+                        self.spawn(self.watcher.look_at(link))
         finally:
             self.running.difference_update(found.path for found in ingested)
             self.wake.set()
@@ -434,9 +441,17 @@ class Ingestor:
                 known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
                 self.put(name, taken, known)
                 ingested.append(found)
+                if taken.target:
+                    self._note_link(found.path, taken.target)
             else:
                 self._not_accepted(found, taken)
         return ingested
+
+    def _note_link(self, path: str, target: str) -> None:
+        """Remember a symlink, because inotify reports nothing for it when its target is saved again."""
+        self.links.setdefault(target, set()).add(path)
+        if len(self.links) > LINKS_MAX:
+            del self.links[next(iter(self.links))]
 
     def _request(self, found: Found) -> FileRequest | None:
         """Build the request for a worker thread, or return None if the file cannot be an artifact."""
@@ -468,10 +483,12 @@ class Ingestor:
         for asked in requests:
             try:
                 accepted = small.get(asked.path)
-                taken: Ingested | Exception = self._ingest_one(asked) if accepted is None else Ingested(accepted)
+                taken = self._ingest_one(asked) if accepted is None else Ingested(accepted)
+                if asked.versions is None and (cut := cut_meta(self.root, asked.path, taken.accepted)):
+                    taken = replace(taken, meta=taken.meta + cut)
+                answers.append((asked.name, taken))
             except Exception as error:
-                taken = error
-            answers.append((asked.name, taken))
+                answers.append((asked.name, error))
         return answers
 
     def _ingest_one(self, asked: FileRequest) -> Ingested:
@@ -487,7 +504,7 @@ class Ingestor:
             raise FileGoneError(f"{asked.path} is a link to a file that {claimed.claimer} ingests") from claimed
         assert taken.accepted.place is not None, "a file below the root has a location"
         place = replace(taken.accepted.place, path=asked.path).left_alone()
-        return replace(taken, accepted=replace(taken.accepted, place=place), meta=(LINK_MARK,))
+        return replace(taken, accepted=replace(taken.accepted, place=place), meta=(LINK_MARK,), target=target)
 
     def _ingest_file(self, asked: FileRequest) -> Ingested:
         if asked.unheard:

@@ -19,7 +19,7 @@ from node.ingest.sqlite.snapshot import try_exclusive_use
 from node.ingest.stability import FileIdentity, has_log, log_identity, probe_file
 from node.ingest.unmatched import Count
 from protocol.errors import Code, Reason, code_of, reason_of
-from protocol.names import NAME_BYTES_MAX, InvalidNameError, check_path
+from protocol.names import NAME_BYTES_MAX, PEERS_FOLDER, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
 BATCH_ENTRIES = 512  # per call to a thread: a few milliseconds there, and about one on the event loop
@@ -67,6 +67,7 @@ class Refused:
 
 
 StatsAt = Callable[[Sequence[str]], Collection[tuple[str, int, int, int]]]  # recorded path, inode, size and mtime
+IsAssembled = Callable[[str, os.stat_result], bool]
 Entry = FileSeen | FolderSeen | CheckpointSeen | FolderUnread | Refused
 
 
@@ -176,12 +177,34 @@ def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry]
 
 
 def examine_all(
-    root: str, paths: Sequence[str], matcher: CheckpointMatcher
+    root: str, paths: Sequence[str], matcher: CheckpointMatcher, is_assembled: IsAssembled
 ) -> list[State | Gone | Refused | InCheckpoint]:
     """Examine a batch of candidates, matching each directory against the frameworks only once."""
     folders = {path.rpartition("/")[0]: path for path in paths}
     around = {folder: matcher.find(path) for folder, path in folders.items() if matcher.may_hold(folder)}
-    return [examine(root, path, around.get(path.rpartition("/")[0])) for path in paths]
+    states: list[State | Gone | Refused | InCheckpoint] = []
+    for path in paths:
+        checkpoint = around.get(path.rpartition("/")[0])
+        is_ignored = checkpoint is None and _links_to_replica(root, path, matcher, is_assembled)
+        states.append(Gone() if is_ignored else examine(root, path, checkpoint))
+    return states
+
+
+def _links_to_replica(
+    root: str, path: str, matcher: CheckpointMatcher, is_assembled: IsAssembled = lambda path, status: False
+) -> bool:
+    """Return whether a path is a symlink into a directory of replicas, or to an assembled replica.
+
+    The core recognizes a symlink to any other replica by its content.
+    """
+    full = os.path.join(root, path)
+    if not os.path.islink(full):
+        return False
+    target = os.path.relpath(os.path.realpath(full), root)
+    try:
+        return target.startswith((f"{PEERS_FOLDER}/", *matcher.replica_folders)) or is_assembled(target, os.stat(full))
+    except OSError:
+        return False
 
 
 def _classified(
@@ -193,7 +216,7 @@ def _classified(
             yield _named(path, folder_seen(root, path, matcher))
         elif patterns.kind_of(path) is not None:
             yield _unsupported(path, "is a folder but its pattern matches files; end the pattern in /**")
-    elif entry.is_symlink() and _links_to_watched_folder(root, entry.path):
+    elif entry.is_symlink() and (_links_to_watched_folder(root, entry.path) or _links_to_replica(root, path, matcher)):
         return
     elif entry.is_symlink() and os.path.isdir(entry.path) and patterns.may_hold(path):
         yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")

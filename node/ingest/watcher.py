@@ -443,7 +443,7 @@ class Watcher:
 
     def _examine_all(self, batch: list[Candidate]) -> list[State | Gone | Refused | InCheckpoint]:
         """Runs in a thread."""
-        states = examine_all(self._root, [candidate.path for candidate in batch], self.matcher)
+        states = examine_all(self._root, [candidate.path for candidate in batch], self.matcher, self.is_assembled)
         for candidate, state in zip(batch, states, strict=True):
             if not isinstance(state, State) or state.writer is OpenState.NONE or state.database:
                 self.logs.forget(candidate.path)

@@ -26,6 +26,7 @@ from protocol.fleet import Kind
 from protocol.gossip.capabilities import STREAMS
 from protocol.names import InvalidNameError, called
 from protocol.replication.conflicts import are_kept
+from protocol.replication.withholding import may_publish
 from protocol.values import Digest, Record, State, text_in
 from storage.segments.format import LOG
 
@@ -102,7 +103,7 @@ class LiveFiles(LiveStreams):
 
     def _allows_stream(self, kind: Kind, found: Found) -> bool:
         """Whether the file's kind and the fleet permit a stream. A kind with `send_to` delivers whole versions."""
-        if kind.send_to:
+        if kind.send_to or not may_publish(self._context.core.ctx, kind):  # only a whole version can be withheld
             return False
         return self.is_enabled() or self._may_continue_after_start(found)
 

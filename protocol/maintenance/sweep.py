@@ -183,6 +183,8 @@ class Sweep:
         A record that is being sent from or to this node also needs none, because its sender tracks it.
         """
         here = any(holding.store == self.ctx.store for holding in holdings)
+        if self.inbound.policy.reclaims_path(record):
+            return False
         if record.key in self.backlog.open:
             self._is_page_settled = False
             return here and record.origin == self.ctx.node

@@ -21,11 +21,10 @@ from protocol.names import (
     check_name,
     check_publishable,
     is_composite,
-    name_apart,
     publication_path,
     publishable,
 )
-from protocol.replication import protected_copies
+from protocol.replication import protected_copies, withholding
 from protocol.replication.conflicts import describe_conflict_copy, lacking, set_apart
 from protocol.replication.lineage import Lineages, descends, is_per_node_file, lineage_fields, states_of
 from protocol.replication.pending import PendingReplication, ReplicationBacklog, Wait
@@ -78,6 +77,7 @@ class Acceptance:
         self.spare: Callable[[Digest], None] = lambda digest: None  # called for unneeded private copies
         self.keep_predecessors: Callable[[Record], None] = lambda record: None  # called before each new record
         self.lineages = Lineages(ctx)
+        self.reclaim_path: Callable[[Record], None] = lambda record: None  # fetches or publishes a version
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
@@ -89,6 +89,17 @@ class Acceptance:
             return
         if put.request and put.wait_copies:
             self._will_wait.add(put.request)
+        if existing := withholding.existing_record(self.ctx, put):
+            self._hold_again(put, existing)
+            return
+        redirected = withholding.redirected(self.ctx, put)
+        if refusal := self.ctx.scope_refusal(redirected.name):
+            self._refuse(put.request, refusal)
+        else:
+            self._record(redirected)
+
+    def _record(self, put: Put) -> None:
+        """Record a put as a new version of its name, or as another copy of a known one."""
         versions = self.ctx.versions(put.name)
         current = versions[0] if versions else None
         if current is not None and current.hlc >= HLC_MAX:
@@ -308,7 +319,8 @@ class Acceptance:
 
         It commits even an empty batch, because the rows that describe the data may themselves be in flight.
         """
-        self.lineages.note_identical(record)
+        if put.name in (record.name, record.conflict_of):  # not for the target of a symlink
+            self.lineages.note_identical(record)
         places = _places(put)
         held = () if self.ctx.holds(put.digest) else self._holdings(put)
         replaced = self._replaced(put)
@@ -366,6 +378,7 @@ class Acceptance:
         self.tell(rows)
         self.enqueue(record, not isinstance(put.source, Referenced))
         self._answer(put, record)
+        self._follow_publishers(record)
         for copy in filter(protected_copies.until_ms, rows.records):
             self._on_protected(copy)
 
@@ -381,6 +394,14 @@ class Acceptance:
         self._report_replaced(replaced)
         self.tell(rows)
         self._answer(put, record)
+        self._follow_publishers(record)
+
+    def _follow_publishers(self, kept: Record) -> None:
+        """Bring the publishers' version back to its path, now that a record keeps the file that replaced it."""
+        if withholding.may_publish(self.ctx, self.ctx.kind(kept.name)):
+            return
+        if newest := self.ctx.current(kept.conflict_of or kept.name):
+            self.reclaim_path(newest)
 
     def _answer(self, put: Put, record: Record) -> None:
         if not put.request:
@@ -415,8 +436,7 @@ class Acceptance:
 
     def own_pending(self, name: str) -> Record | None:
         """Return this node's not yet durable version of a name, even if a peer has written a newer one."""
-        own = name_apart(name, self.ctx.writer(self.ctx.node))
-        versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.conflict_of == name)]
+        versions = [*self.ctx.versions(name), *withholding.own_copies(self.ctx, name)]
         backlog = (self.backlog.open.get(version.key) for version in versions)
         return next((pending.record for pending in backlog if pending is not None and pending.own), None)
 
@@ -502,7 +522,7 @@ class Acceptance:
 
     def _propagates_delete(self, record: Record, path: str) -> bool:
         kind = self.ctx.kind(record.name)
-        if kind is None or kind.delete != "propagate":
+        if kind is None or kind.delete != "propagate" or not withholding.may_publish(self.ctx, kind):
             return False
         per_node = kind.namespace == "node"
         if not publishable(record.name, record.origin, per_node):

@@ -25,6 +25,7 @@ from protocol.context import Context
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
+from protocol.replication import withholding
 from protocol.replication.lineage import descends, is_per_node_file, kept_label, session_of
 from protocol.replication.removals import removed_of
 from protocol.values import (
@@ -148,8 +149,10 @@ def _is_labelled_by_session(ctx: Context, version: Record) -> bool:
 def is_delivered(ctx: Context, copy: Record) -> bool:
     """Whether a conflict copy is delivered like any file of its kind, because no newer version has its data.
 
-    That holds for another node's per-node file, unless the copy only protects a version for some days.
+    That holds for another node's per-node file, unless it was withheld or only protects a version for some days.
     """
+    if withholding.WITHHELD_MARK in copy.meta:
+        return False
     return is_per_node_file(ctx, copy.name) and copy.origin != ctx.node and UNTIL not in dict(copy.meta)
 
 
@@ -231,7 +234,11 @@ class ConflictCopies:
         self._since_ms: dict[RecordKey, int] = {}
 
     def on_record(self, record: Record) -> None:
-        if record.conflict_of and record.origin == self.ctx.node and UNTIL not in dict(record.meta):
+        if not record.conflict_of or record.origin != self.ctx.node:
+            return
+        if withholding.WITHHELD_MARK in record.meta:
+            self.ctx.report("warning", "set_apart", withholding.describe(self.ctx, record))
+        elif UNTIL not in dict(record.meta):
             self.ctx.report("info", "set_apart", describe_conflict_copy(record))
 
     def complete(self, conflicting: Sequence[Record], lost: Collection[Digest]) -> bool:

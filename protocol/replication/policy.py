@@ -17,6 +17,7 @@ from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, is_composite, plain_name, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
+from protocol.replication import withholding
 from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues, is_delivered
 from protocol.replication.control_records import ControlRecords
@@ -49,7 +50,7 @@ class Policy:
 
     def was_cleaned_up(self, record: Record) -> bool:
         """Whether the user deleted our replica of this version or snapshot, or that of a later one."""
-        return self.cleanups.covers(record)
+        return self.cleanups.covers(record) and not self.reclaims_path(record)
 
     def enough(self, record: Record) -> bool:
         """Whether a version that was durable still has the copies that it needs."""
@@ -141,6 +142,13 @@ class Policy:
         place = self.ctx.catalog.place(path) if path else None
         return place is not None and not place.published and record.deletes(place.digest)
 
+    def reclaims_path(self, record: Record) -> bool:
+        """Whether a publisher's version must replace another file at its path, on a node that only reads the kind."""
+        follows = withholding.follows_publishers(self.ctx, record) and not self.refusal(record)
+        path = self.wished_path(record) if follows else None
+        place = self.ctx.catalog.place(path) if path else None
+        return place is not None and place.digest != record.digest and withholding.is_kept(self.ctx, place, record.name)
+
     def drops(self, record: Record) -> bool:
         """Whether this version is deleted, superseded, or of a kind that our hosts file does not have."""
         kind = self.ctx.kind(record.name)
@@ -169,7 +177,11 @@ class Policy:
         if self._is_only_kept(record) or is_composite(record.name):
             return None
         kind = self.ctx.kind(record.name)
-        newest = next((v for v in self.ctx.versions(record.name) if v.state is State.LIVE), None)
+        versions = self.ctx.versions(record.name)
+        if withholding.is_passed_over(record, versions):
+            return None
+        eligible = (version for version in versions if not withholding.is_passed_over(version, versions))
+        newest = next((v for v in eligible if v.state is State.LIVE), None)
         if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):
             return None
         if record.origin == self.ctx.node and (is_snapshot(kind, record) or _has_live_path(record)):
@@ -213,9 +225,14 @@ class Policy:
 
         - We published the file as a replica, or the kind has `handover`.
         - A user removed the file's version.
+        - This node is not among the kind's `publishers`, and a record keeps the file.
         - Another store recorded the same data under this name first.
         - The record is a later version by our own writer.
         """
+        if withholding.follows_publishers(self.ctx, record) and withholding.is_kept(self.ctx, place, record.name):
+            return True
+        if withholding.is_unfinished_successor(self.ctx, place, record):
+            return False
         kind, store = self.ctx.kind(record.name), self.ctx.store
         if place.published or place.path.startswith(f"{PEERS_FOLDER}/") or (kind is not None and kind.handover):
             return True
@@ -250,12 +267,13 @@ class Policy:
         if self.retirements.covers(record):
             return True
         kept = 0
-        for version in self.ctx.versions(record.name):  # newest first
+        versions = self.ctx.versions(record.name)
+        for version in versions:  # newest first
             if version.state is State.DELETED:
                 return True
             if version.key == record.key:
                 return kept >= kind.versions
-            kept += version.state is State.LIVE
+            kept += version.state is State.LIVE and not withholding.is_passed_over(version, versions)
         return True
 
 

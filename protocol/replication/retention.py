@@ -47,6 +47,7 @@ from protocol.replication.removals import removed_of
 from protocol.replication.retirements import Retirements, is_held_version
 from protocol.replication.series import Series
 from protocol.replication.withdrawals import Withdrawals
+from protocol.replication.withholding import awaits_replacement, is_passed_over
 from protocol.values import NO_DIGEST, Digest, Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
@@ -169,6 +170,7 @@ class Retention:
         drops = [version for version in self._to_drop(versions) if not self._is_in_progress(version)]
         if newest.state is State.LIVE and newest not in drops:
             self._name_held(newest)
+            drops = [version for version in drops if not awaits_replacement(self.ctx, version, newest)]
         if drops:
             if self._must_wait(newest, drops):
                 return False
@@ -262,6 +264,8 @@ class Retention:
             return []  # the kind is from a hosts file that we do not have yet, so its policy is unknown
         keep = kind.versions if kind else 1
         newest = ranked[0]
+        if is_passed_over(newest, ranked):
+            return []
         surplus = [rank for rank in range(keep, len(ranked)) if not is_held_version(self.ctx, ranked[rank])]
         if backed_up := [ranked[rank] for rank in surplus if self.backlog.is_backed_up(ranked[rank])]:
             return backed_up

@@ -19,7 +19,7 @@ from protocol.replication.policy import Policy, is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
-from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
+from protocol.values import NO_DIGEST, ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
 PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
@@ -180,10 +180,18 @@ class Publications:
         items = tuple(map(self.policy.publication, records, wished))
         if not received:
             items = tuple(replace(item, spare=True) if self._is_spare(item.record) else item for item in items)
-        has_ended = self.policy.cleanups.has_ended_for
-        items = tuple(replace(item, returns=True) if has_ended(item.record) else item for item in items)
+        items = tuple(replace(item, returns=True) if self._returns(item.record) else item for item in items)
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
+
+    def _returns(self, record: Record) -> bool:
+        """Whether a version goes to its path although a user may have deleted or replaced the same content there."""
+        if self.policy.cleanups.has_ended_for(record) or self.policy.reclaims_path(record):
+            return True
+        kind = self.ctx.kind(record.name)
+        path = self.policy.wished_path(record) if kind is not None and kind.handover else None
+        there = self.ctx.place(path) if path else None
+        return there is not None and there.digest not in (NO_DIGEST, record.digest)  # another writer has rolled back
 
     def _is_spare(self, record: Record) -> bool:
         """Whether a large local artifact is durable, and its private copy has no purpose once it is published."""
@@ -230,7 +238,7 @@ class Publications:
         taken = [path for path in paths if any(place.path == path for place in places)]
         if taken[:1] == paths[:1]:
             return False
-        if was_rescued(paths, places) and not self.policy.cleanups.has_ended_for(record):
+        if was_rescued(paths, places) and not self._returns(record):
             return False
         path = self.policy.publication(record, paths).path
         return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))

@@ -209,6 +209,11 @@ def _rank(record: Record) -> tuple[int, int, int, int]:
 
 
 def may_replace(history: History, node: NodeId, there: SimFile, record: Record) -> bool:
+    kind = history.kind(record.name)
+    if kind is not None and kind.publishers and history.fleet.host(node).role not in kind.publishers:
+        copies = (copy for copy in history.conflict_copies.values() if copy.conflict_of == record.name)
+        if any(copy.digest == there.digest for copy in copies):
+            return True
     own = history.stores[node].store
     ours = history.stores[record.origin].store == own
     named = history.by_name.get(record.name, {}).values()

@@ -10,10 +10,12 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from protocol.chunks import CHUNK_BYTES
+from protocol.composites import Meta
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
 from protocol.events import Put, RootKnown, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of
+from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
 from simulations.engine.disks import SimFile, folder_digest
 from simulations.engine.rng import between
@@ -44,6 +46,7 @@ class SimWatcher:
         self.old: dict[tuple[str, int], None] = {}  # unknown files that existed before the first scan
         self.root_known = False  # all of those are ingested
         self.together = False  # whether directories are ingested as single artifacts
+        self.cut: set[Digest] = set()  # the contents that fail the check of their format
         self.saves: dict[str, SimFile] = {}  # the last ingested weights at each path
 
     def start(self) -> None:
@@ -224,7 +227,9 @@ class SimWatcher:
         source = self._source(file, place, fleet.copy_max_bytes(kind, self.node.name))
         self.node.count_hit(f"accepted_{type(source).__name__.lower()}")
         self._keep_last_save(path, file)
-        meta = self.node.speculative_uploader.finished(name, file.digest)
+        meta: Meta = self.node.speculative_uploader.finished(name, file.digest)
+        if file.digest in self.cut:
+            meta += (CUT_MARK,)
         self.node.handle(Put(0, name, file.digest, file.digest, file.size, 0o644, source, place, known, meta=meta))
 
     def _keep_last_save(self, path: str, file: SimFile) -> None:

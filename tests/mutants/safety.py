@@ -156,7 +156,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         REPLICAS,
         "publishes a replica again that a user deleted",
         "protocol/transfers/publication.py",
-        "        if was_rescued(paths, places):",
+        "        if was_rescued(paths, places) and not self._returns(record):",
         "        if False:",
         "-x tests/protocol/core/test_deleted_files.py",
     ),

@@ -30,6 +30,7 @@ from node.api.put_source import (
     stated_meta,
     stated_source,
 )
+from node.ingest.cut_files import cut_meta
 from node.ingest.incoming_puts import PUT_BYTES_MIN, IncomingPut
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
@@ -113,6 +114,9 @@ class PutHandler:
         asked, impossible = self.policy.copies_beyond_policy(kind, request)
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta
+        if not request.folder:
+            check = partial(cut_meta, self.agent.store.root, name, accepted)
+            meta += check() if isinstance(accepted.source, f.Inline) else await asyncio.to_thread(check)
         if (modified_ns := number_in(meta, MODIFIED)) is not None:
             meta += self.agent.clock.save_time_meta(modified_ns, modified_ns)
         source = stated_source(request)
@@ -146,7 +150,7 @@ class PutHandler:
             too_few = ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
             raise self._with_notice(too_few, name, accepted.digest, replaced)
         response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
-        return {**response, "replaced": replaced} if replaced else response
+        return {**response, "replaced": replaced} if replaced and record.name == name else response
 
     async def descriptors(self) -> Descriptors:
         """Say whether a put may have `files`. Clients ask first: older agents would wait for the bytes of that put."""

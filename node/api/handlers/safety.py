@@ -29,7 +29,8 @@ from node.ipc.folder_names import record_name
 from protocol import events as e
 from protocol.errors import Code, Reason, code_in
 from protocol.fleet import matches_any
-from protocol.names import called
+from protocol.names import called, folder_name
+from protocol.replication.withholding import WITHHELD_MARK, own_copies
 from protocol.values import Record
 from protocol.verdict import EVERYTHING, Obstacle
 
@@ -87,6 +88,10 @@ class SafetyHandler:
         except ApiError:
             if late:
                 raise ApiError(late_reason(late)) from None
+            ctx = self.agent.core.ctx
+            for copy in [*own_copies(ctx, name), *own_copies(ctx, folder_name(name))]:
+                if WITHHELD_MARK in copy.meta:
+                    return copy, late
             raise
 
     async def flush(self, deadline_seconds: float) -> r.Flush:

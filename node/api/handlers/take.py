@@ -90,6 +90,7 @@ class TakeHandler:
         agent = self.agent
         name = name_of(kind.name, below, agent.node, kind.namespace == "node")
         name = folder_name(name) if is_dir else name
+        name = agent.ingestor.recorded_as(name)
         late = await ingest_barrier(agent.ingestor, agent.loop.time() + seconds, below)
         database = below in agent.ingestor.databases
         if late and database:  # a put would bypass the watcher, which alone detects a reset database

@@ -16,6 +16,8 @@ from enum import Enum
 
 HEAD_BYTES = 64  # has every signature, and an HDF5 superblock up to its end-of-file address
 
+File = int | bytes  # a descriptor, or the content of a small file
+
 
 class State(Enum):
     """The result of a check. The value follows the file's name in a message."""
@@ -34,27 +36,31 @@ class State(Enum):
         return "" if self in (State.WHOLE, State.UNKNOWN) else self.value
 
 
-def state_of(fd: int, size: int, name: str) -> State | None:
-    """Check an open file, or return None if it has none of the formats. Raises OSError.
+def state_of(file: File, size: int, name: str) -> State | None:
+    """Check a file, or return None if it has none of the formats. Raises OSError.
 
     The name says which format a file should have had, if it is too short for a signature or is named `.safetensors`.
     """
-    head = os.pread(fd, HEAD_BYTES, 0)
+    head = _read(file, HEAD_BYTES, 0)
     if name.endswith(".safetensors"):
-        return _check_safetensors(fd, size)
+        return _check_safetensors(file, size)
     if _SAFETENSORS_START.match(head):
-        state = _check_safetensors(fd, size)
+        state = _check_safetensors(file, size)
         return state if state in (State.WHOLE, State.CUT) else None  # other formats also put a length before JSON
     for signature, check in _CHECKS.items():
         if head.startswith(signature):
-            return check(fd, size)
+            return check(file, size)
     if _PICKLE_START.match(head):
-        return _check_pickle(fd, size)
+        return _check_pickle(file, size)
     if not name.endswith(ENDINGS):
         return None
     if not head:
         return State.EMPTY
     return State.CUT if any(signature.startswith(head) for signature in (*_CHECKS, *_PICKLE_HEADERS)) else None
+
+
+def _read(file: File, count: int, at: int) -> bytes:
+    return os.pread(file, count, at) if isinstance(file, int) else file[at : at + count]
 
 
 # safetensors: https://github.com/huggingface/safetensors#format
@@ -63,15 +69,15 @@ SAFETENSORS_HEADER_MAX = 100_000_000  # safetensors/src/tensor.rs, MAX_HEADER_SI
 _SAFETENSORS_START = re.compile(rb'.{4}\0{4}\{ ?"', re.DOTALL)  # the length of the JSON header, and its first key
 
 
-def _check_safetensors(fd: int, size: int) -> State:
+def _check_safetensors(file: File, size: int) -> State:
     """Check that the last tensor ends the file."""
-    length = int.from_bytes(os.pread(fd, 8, 0), "little")
+    length = int.from_bytes(_read(file, 8, 0), "little")
     if size < 8 or 8 + length > size:
         return State.CUT
     if length > SAFETENSORS_HEADER_MAX:
         return State.GARBLED
     try:
-        tensors = json.loads(os.pread(fd, length, 8))
+        tensors = json.loads(_read(file, length, 8))
         tensors.pop("__metadata__", None)
         end = 8 + length + max((int(tensor["data_offsets"][1]) for tensor in tensors.values()), default=0)
     except (TypeError, ValueError, LookupError, OverflowError, AttributeError, RecursionError):
@@ -89,29 +95,29 @@ _ZIP64_END_BYTES = 56
 _ZIP_COMMENT_MAX = 0xFFFF
 
 
-def _check_zip(fd: int, size: int) -> State:
+def _check_zip(file: File, size: int) -> State:
     """Find the archive's end record. A member may be a zip too, but its end record has offsets within that member."""
     for comment_bytes in (0, _ZIP_COMMENT_MAX):
         start = max(0, size - _ZIP_END.size - comment_bytes)
-        tail = os.pread(fd, size - start, start)
+        tail = _read(file, size - start, start)
         for found in re.finditer(rb"PK\x05\x06(?=.{18})", tail, re.DOTALL):
             _, directory_bytes, directory_at, comment_length = _ZIP_END.unpack_from(tail, found.start())
             at = start + found.start()
-            is_own = directory_at + directory_bytes == at or _follows_zip64_end(fd, at)
+            is_own = directory_at + directory_bytes == at or _follows_zip64_end(file, at)
             if is_own and at + _ZIP_END.size + comment_length <= size:
                 return State.WHOLE
     return State.CUT
 
 
-def _follows_zip64_end(fd: int, at: int) -> bool:
+def _follows_zip64_end(file: File, at: int) -> bool:
     locator_at = at - _ZIP64_LOCATOR.size
-    locator = os.pread(fd, _ZIP64_LOCATOR.size, max(0, locator_at))
+    locator = _read(file, _ZIP64_LOCATOR.size, max(0, locator_at))
     if len(locator) < _ZIP64_LOCATOR.size:
         return False
     signature, end_at = _ZIP64_LOCATOR.unpack(locator)
     if signature != b"PK\x06\x07" or end_at > locator_at - _ZIP64_END_BYTES:
         return False
-    record = os.pread(fd, 12, end_at)  # the signature, and the length of the rest
+    record = _read(file, 12, end_at)  # the signature, and the length of the rest
     return record.startswith(b"PK\x06\x06") and end_at + 12 + int.from_bytes(record[4:], "little") == locator_at
 
 
@@ -121,9 +127,9 @@ def _follows_zip64_end(fd: int, at: int) -> bool:
 _SUPERBLOCKS = {0: (13, 20, 24), 1: (13, 20, 28), 2: (9, 11, 12), 3: (9, 11, 12)}
 
 
-def _check_hdf5(fd: int, size: int) -> State:
+def _check_hdf5(file: File, size: int) -> State:
     """Compare the size with the end-of-file address, and read the flag that is set while a writer has the file open."""
-    head = os.pread(fd, HEAD_BYTES, 0)
+    head = _read(file, HEAD_BYTES, 0)
     if len(head) < HEAD_BYTES:
         return State.CUT
     version = head[8]
@@ -144,16 +150,16 @@ _NPY_TYPE = re.compile(rb"'descr': '[<>|=]([biufcmMSUV])([0-9]{1,9})")
 _NPY_SHAPE = re.compile(rb"'shape': \(((?:[0-9]{1,19}L?,? ?){0,64})\)")
 
 
-def _check_npy(fd: int, size: int) -> State:
+def _check_npy(file: File, size: int) -> State:
     """Compare the size with the header's shape and type."""
-    head = os.pread(fd, 12, 0)
+    head = _read(file, 12, 0)
     header_at = 10 if head[6:7] == b"\x01" else 12
     data_at = header_at + int.from_bytes(head[8:header_at], "little")
     if data_at > size:
         return State.CUT
-    header = os.pread(fd, min(data_at - header_at, _NPY_HEADER_MAX), header_at)
+    header = _read(file, min(data_at - header_at, _NPY_HEADER_MAX), header_at)
     if b"'descr': '|O'" in header:
-        return _check_pickle(fd, size, data_at)
+        return _check_pickle(file, size, data_at)
     kind, shape = _NPY_TYPE.search(header), _NPY_SHAPE.search(header)
     if kind is None or shape is None:
         return State.UNKNOWN
@@ -165,9 +171,9 @@ def _check_npy(fd: int, size: int) -> State:
 # Parquet: https://parquet.apache.org/docs/file-format/
 
 
-def _check_parquet(fd: int, size: int) -> State:
+def _check_parquet(file: File, size: int) -> State:
     """Check that the file ends with the length of its footer and with its signature."""
-    tail = os.pread(fd, 8, max(0, size - 8))
+    tail = _read(file, 8, max(0, size - 8))
     footer_bytes = int.from_bytes(tail[:4], "little")
     return State.WHOLE if tail[4:] == b"PAR1" and footer_bytes + 12 <= size else State.CUT
 
@@ -190,11 +196,11 @@ _LENGTH_BYTES = {
 }
 
 
-def _check_pickle(fd: int, size: int, at: int = 0) -> State:
+def _check_pickle(file: File, size: int, at: int = 0) -> State:
     """Skip from opcode to opcode, and check that a STOP ends the file. If that takes too long, check the last byte."""
-    ends_with_stop = os.pread(fd, 1, size - 1) == _STOP
+    ends_with_stop = _read(file, 1, size - 1) == _STOP
     by_last_byte = State.UNKNOWN if ends_with_stop else State.CUT
-    start = os.pread(fd, 4096, at)
+    start = _read(file, 4096, at)
     if _LEGACY_TORCH_MAGIC in start[:32]:  # its tensors follow the pickles, so its last byte means nothing
         by_last_byte = State.UNKNOWN
     if b"joblib.numpy_pickle" in start:  # it puts the bytes of arrays between the opcodes
@@ -202,41 +208,41 @@ def _check_pickle(fd: int, size: int, at: int = 0) -> State:
     for _ in range(OPCODES_MAX):
         if at >= size:
             return State.CUT
-        opcode = os.pread(fd, 1, at)
+        opcode = _read(file, 1, at)
         if opcode not in _ARGUMENT_BYTES:
-            return State.UNKNOWN if ends_with_stop or not _follows_joblib_array(fd, at) else State.CUT
-        at = _after_opcode(fd, opcode, at + 1)
-        if opcode == _FRAME and at <= size and _is_last_frame(fd, at):
+            return State.UNKNOWN if ends_with_stop or not _follows_joblib_array(file, at) else State.CUT
+        at = _after_opcode(file, opcode, at + 1)
+        if opcode == _FRAME and at <= size and _is_last_frame(file, at):
             opcode = _STOP
         if opcode == _STOP and at == size:
             return State.WHOLE
-        if opcode == _STOP and os.pread(fd, 2, at) not in _PICKLE_HEADERS:
+        if opcode == _STOP and _read(file, 2, at) not in _PICKLE_HEADERS:
             return State.UNKNOWN  # other data follows, such as the tensors of a torch.save from before 1.6
     return by_last_byte
 
 
-def _after_opcode(fd: int, opcode: bytes, at: int) -> int:
+def _after_opcode(file: File, opcode: bytes, at: int) -> int:
     """Return the offset after the argument that begins at `at`, or after the whole frame."""
     count = _ARGUMENT_BYTES[opcode]
     width = 8 if opcode == _FRAME else _LENGTH_BYTES.get(count, 0)
     if width:
-        return at + width + int.from_bytes(os.pread(fd, width, at), "little")
+        return at + width + int.from_bytes(_read(file, width, at), "little")
     if count != pickletools.UP_TO_NEWLINE:
         return at + count
-    lines = os.pread(fd, _LINE_BYTES_MAX, at).split(b"\n")[: 2 if opcode in b"ci" else 1]  # a module and a name
+    lines = _read(file, _LINE_BYTES_MAX, at).split(b"\n")[: 2 if opcode in b"ci" else 1]  # a module and a name
     return at + sum(len(line) + 1 for line in lines)
 
 
-def _is_last_frame(fd: int, at: int) -> bool:
+def _is_last_frame(file: File, at: int) -> bool:
     """Whether the frame that ends at `at` has the byte of STOP last, and no other frame follows it."""
-    around = os.pread(fd, 10, at - 1)
+    around = _read(file, 10, at - 1)
     is_followed = around[1:2] == _FRAME and not any(around[6:])
     return around.startswith(_STOP) and not is_followed
 
 
-def _follows_joblib_array(fd: int, at: int) -> bool:
+def _follows_joblib_array(file: File, at: int) -> bool:
     """Whether joblib's padding begins here: its length, and that many bytes 0xFF (joblib/numpy_pickle.py)."""
-    padding = os.pread(fd, 17, at)
+    padding = _read(file, 17, at)
     return bool(padding) and 0 < padding[0] <= 16 and padding[1:].startswith(b"\xff" * padding[0])
 
 

@@ -101,7 +101,7 @@ class SnapshotScheduler:
         if kind is not None and kind.snapshot is not None:
             return True
         name = self.name_of(found.kind, found.path)
-        versions = self._ingestor.manifest.versions(name)
+        versions = self._recorded(name)
         if self._stream_heads(name):
             return True
         return bool(versions) and versions[0].origin == self._ingestor.node and SNAPSHOT_MARK in versions[0].meta
@@ -431,12 +431,15 @@ class SnapshotScheduler:
         members = self.hosts.members()
         versions: list[Record] = []
         for name in self._names_on_root(kind, path):
-            versions += [version for version in self._ingestor.manifest.versions(name) if version.origin in members]
+            versions += [version for version in self._recorded(name) if version.origin in members]
         return sorted(versions, key=lambda version: version.hlc, reverse=True)
 
     def versions_to_compare(self, kind: str, path: str) -> list[Record]:
         """Return the versions that a reset check judges. No sample and no count of resets applies to a predecessor."""
         return [version for version in self.versions(kind, path) if not self._ingestor.live.is_predecessors(version)]
+
+    def _recorded(self, name: str) -> Sequence[Record]:
+        return self._ingestor.manifest.versions(self._ingestor.recorded_as(name))
 
     def _stream_heads(self, name: str) -> list[Record]:
         """Return the newest snapshot of a name's stream if a host on this root wrote it, or else nothing."""
@@ -455,7 +458,7 @@ class SnapshotScheduler:
 
         A deleted name counts as recorded, so that an unchanged database does not undo its deletion.
         """
-        versions = self._ingestor.manifest.versions(self._name(database))
+        versions = self._recorded(self._name(database))
         if versions and versions[0].state is not State.LIVE:
             return True
         return any(version.digest == database.last.digest for version in versions)

@@ -256,6 +256,13 @@ def test_an_unused_role_gives_a_warning_with_the_closest_name() -> None:
     assert any("no listed host has the role trainning. Did you mean training?" in line for line in found)
 
 
+def test_a_publisher_role_without_a_host_gives_a_warning() -> None:
+    hosts = "hosts: {a: {role: training}, b: {address: 10.0.0.2}, c: {}}\n"
+    assert warnings(kinds("  npz: {publishers: [training]}\n", hosts)) == []
+    (found,) = warnings(kinds("  npz: {publishers: [trainning]}\n", hosts))
+    assert "no listed host has the role trainning. Did you mean training?" in found
+
+
 def test_roles_of_a_pulled_kind_are_warned_about() -> None:
     assert any("roles have no effect" in line for line in warnings(kinds("  x: {strategy: pull, roles: [worker]}\n")))
 

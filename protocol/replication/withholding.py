@@ -1,0 +1,170 @@
+"""Decides which local files must not become the newest version of their name.
+
+| the file | its record |
+|---|---|
+| is on a node that is not among the kind's `publishers` | the conflict copy `NAME~<writer>` |
+| is cut off, and the name has a whole version | the conflict copy `NAME~<writer>~incomplete` |
+| is a symlink to a replica, or to a version that another writer has replaced | none: its content has one |
+
+The origin decides, so older releases see only ordinary conflict copies. A cut-off file has its own label, because it
+must not succeed its writer's last whole version either.
+
+An origin may not know yet that a whole version exists. Its cut-off file then gets the name, with `CUT_MARK`, and the
+other nodes keep the whole version at the path (`is_passed_over`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from protocol.clock import modified_ns, stamp_ms
+from protocol.context import Context
+from protocol.events import Put
+from protocol.fleet import Kind
+from protocol.names import INCOMPLETE, called, is_composite, is_folder, name_apart
+from protocol.placement.ranking import wanted_by_role
+from protocol.replication.removals import standing
+from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.values import CONFLICT_OF, LINK_MARK, NO_DIGEST, Place, Record, State, text_in
+
+CUT_MARK = ("cut", 1)  # in a record's meta: the check of the file's format failed
+WITHHELD_MARK = ("withheld", 1)  # in a conflict copy's meta: it never was a version of the original name
+
+
+def may_publish(ctx: Context, kind: Kind | None) -> bool:
+    """Whether this node's files may become newest versions.
+
+    Any node on a shared root may ingest a file there, so one publisher among them is enough.
+    """
+    if kind is None or not kind.publishers or ctx.host.role in kind.publishers:
+        return True
+    hosts = (*ctx.fleet.hosts.values(), *ctx.fleet.joined.values())
+    return any(_is_our_writer(ctx, host.name) for host in hosts if host.role in kind.publishers)
+
+
+def recorded_as(ctx: Context, name: str) -> str:
+    """Return the name under which this node's whole files of a name are recorded."""
+    return name if may_publish(ctx, ctx.kind(name)) else _copy_name(ctx, name, is_cut=False)
+
+
+def own_copies(ctx: Context, name: str) -> list[Record]:
+    """Return this writer's conflict copies of a name: the whole ones first, and the newest first among those."""
+    versions = [*ctx.versions(_copy_name(ctx, name, is_cut=False)), *ctx.versions(_copy_name(ctx, name, is_cut=True))]
+    return [version for version in versions if version.conflict_of == name]
+
+
+def _copy_name(ctx: Context, name: str, is_cut: bool) -> str:
+    writer = ctx.writer(ctx.node)
+    return name_apart(name, f"{writer}~{INCOMPLETE}" if is_cut else writer)
+
+
+def _is_our_writer(ctx: Context, node: str) -> bool:
+    return ctx.writer(node) == ctx.writer(ctx.node)
+
+
+# --- the record of a put ---
+
+
+def redirected(ctx: Context, put: Put) -> Put:
+    """Return the put of a conflict copy if the file must not become the newest version, else the same put."""
+    is_cut = CUT_MARK in put.meta
+    replaces_whole = is_cut and has_whole(ctx.versions(put.name))
+    if may_publish(ctx, ctx.kind(put.name)) and not replaces_whole:
+        return put
+    if is_composite(put.name) or text_in(put.meta, CONFLICT_OF):
+        return put
+    meta = (*put.meta, (CONFLICT_OF, put.name), WITHHELD_MARK)
+    return replace(put, name=_copy_name(ctx, put.name, is_cut), meta=meta, known=True)
+
+
+def existing_record(ctx: Context, put: Put) -> Record | None:
+    """Return the record that already has a watched file's content, if the file must get no record of its own."""
+    if put.place is None or (is_folder(put.name) and LINK_MARK in put.meta):
+        return None
+    if LINK_MARK in put.meta:
+        return _linked_record(ctx, put, put.place.mtime_ns)
+    if may_publish(ctx, ctx.kind(put.name)) or ctx.excluded or put.place.digest == NO_DIGEST:
+        return None
+    return next((version for version in standing(ctx.versions(put.name)) if version.digest == put.digest), None)
+
+
+def _linked_record(ctx: Context, link: Put, target_mtime_ns: int) -> Record | None:
+    """Return a record of a symlink's target, unless the symlink promotes a file that this writer has saved."""
+    kind = ctx.kind(link.name)
+    sharers = [each for each in ctx.catalog.sharers(link.digest) if each.state is State.LIVE and not ctx.deleted(each)]
+    if kind is None or not sharers:
+        return None
+    saved_here = [each for each in sharers if _is_our_writer(ctx, each.origin) and LINK_MARK not in each.meta]
+    received = [each for each in sharers if not _is_our_writer(ctx, each.origin) and WITHHELD_MARK not in each.meta]
+    if not may_publish(ctx, kind) or (received and not saved_here):
+        return sharers[0]
+    versions = standing(ctx.versions(link.name))
+    if not versions or _is_our_writer(ctx, versions[0].origin):
+        return None  # a writer may take back its own promotion
+    if target_mtime_ns // 1_000_000 > stamp_ms(versions[0].hlc):
+        return None  # the target was saved after the other writer's promotion
+    was_replaced = any(
+        link.name in (each.name, each.conflict_of) and WITHHELD_MARK not in each.meta for each in sharers
+    )
+    # With `handover`, no conflict copy shows which versions retention has dropped.
+    may_be_dropped = kind.handover and len(versions) >= kind.versions
+    predates_history = may_be_dropped and target_mtime_ns < min(map(modified_ns, versions))
+    return sharers[0] if was_replaced or predates_history else None
+
+
+def describe(ctx: Context, copy: Record) -> str:
+    """Return a log message that says why a file was withheld, and where it is kept."""
+    why = f"the role {ctx.host.role} is not among the `publishers` of the kind {copy.kind}"
+    if CUT_MARK in copy.meta:
+        why = "it is cut off or damaged"
+    kept = f"it is kept as {called(copy.name)}, until `spore rm '{called(copy.name)}'`"
+    return f"this node's {called(copy.conflict_of)} does not become the newest version, because {why}; {kept}"
+
+
+# --- the file at a name's path ---
+
+
+def has_whole(versions: Sequence[Record]) -> bool:
+    """Whether a name has a version that is not known to be cut off. `versions` is newest first."""
+    return any(CUT_MARK not in version.meta for version in standing(versions))
+
+
+def is_passed_over(version: Record, versions: Sequence[Record]) -> bool:
+    """Whether a version is cut off, and a whole version of its name has the path in its place."""
+    return CUT_MARK in version.meta and has_whole(versions)
+
+
+def follows_publishers(ctx: Context, record: Record) -> bool:
+    """Whether this node only reads a version's kind, so that its own file does not keep the version from its path."""
+    kind = ctx.kind(record.name)
+    if kind is None or may_publish(ctx, kind):
+        return False
+    return wanted_by_role(kind, ctx.host.role) and not _is_our_writer(ctx, record.origin)
+
+
+def is_kept(ctx: Context, place: Place, name: str) -> bool:
+    """Whether a committed version or conflict copy of a name has a file's content, so that the file can be moved."""
+    records = [*ctx.versions(name), *own_copies(ctx, name)]
+    matching = (record for record in records if record.state is State.LIVE and record.digest == place.digest)
+    return any(ctx.catalog.record(record.key) for record in matching)
+
+
+def awaits_replacement(ctx: Context, version: Record, newest: Record) -> bool:
+    """Whether a reader's file of a version still has the newest one's path, so that the version must stay.
+
+    Dropping it would delete the file before its successor has arrived, or leave a user's copy that cannot be moved.
+    """
+    if version.digest == newest.digest or newest.conflict_of or not follows_publishers(ctx, newest):
+        return False
+    path = called(version.name).partition("/")[2]
+    return any(place.path.removesuffix("/") == path for place in ctx.places(version.digest))
+
+
+def is_unfinished_successor(ctx: Context, place: Place, record: Record) -> bool:
+    """Whether a user wrote a cut-off file after a version. That file keeps the path: its program may complete it."""
+    if place.published:
+        return False
+    was_overwritten = record.origin == ctx.node and IN_ROOT_MARK in record.meta
+    copies = ctx.versions(_copy_name(ctx, record.name, is_cut=True))
+    return any(copy.digest == place.digest and (was_overwritten or copy.order > record.order) for copy in copies)

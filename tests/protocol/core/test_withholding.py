@@ -1,0 +1,64 @@
+"""Files that must not become a name's newest version: those of other roles, cut-off ones and symlinks."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol.fleet import Host, Kind
+from protocol.replication.withholding import CUT_MARK
+from protocol.values import LINK_MARK, State
+from tests.support.cores import NOW, Bench, fleet, holding, only, place, record
+
+NAME, PATH = "model/models/best.pth", "models/best.pth"
+PEERS = ("beta", "gamma", "delta")
+
+
+def ready(*hosts: Host, **settings: Any) -> Bench:
+    return Bench(of=fleet(*hosts, kinds=(Kind("model", strategy="broadcast", **settings),))).boot().connect(*PEERS)
+
+
+@pytest.mark.parametrize(("role", "state"), [("training", State.DELETED), ("selfplay", State.LIVE)])
+def test_only_a_publishers_deletion_propagates(role: str, state: State) -> None:
+    alpha = ready(Host("alpha", role=role), publishers=("training",), delete="propagate")
+    alpha.has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
+    alpha.done(e.Withdrawn(place(PATH, 5), "deleted", removed=True))
+    assert alpha.catalog.versions(NAME)[0].state is state
+
+
+def test_a_player_publishes_for_a_trainer_on_its_root() -> None:
+    hosts = Host("alpha", role="selfplay", nfs_group="alpha"), Host("omega", role="training", nfs_group="alpha")
+    assert ready(*hosts, publishers=("training",)).accepted(NAME, 5).name == NAME
+
+
+def test_a_cut_off_file_gets_a_name_without_a_whole_version() -> None:
+    alpha = ready()
+    assert [alpha.accepted(NAME, number, meta=(CUT_MARK,)).name for number in (5, 6)] == [NAME, NAME]
+
+
+def test_a_whole_version_keeps_its_path_if_the_writer_of_a_cut_off_one_did_not_know_it() -> None:
+    alpha = ready(versions=1, handover=True)
+    whole, cut = record(NAME, 5), record(NAME, 6, "gamma", at_ms=NOW + 9, meta=(CUT_MARK,))
+    alpha.told("beta", whole, cut, *(holding(peer, number) for peer in PEERS for number in (5, 6)))
+    alpha.tick()
+    for version, path in ((whole, PATH), (cut, None)):
+        (publish,) = only(alpha.arrives(version.origin, version), f.Publish)
+        assert publish.items[0].path == path
+
+
+def test_the_previous_version_does_not_replace_a_file_that_its_trainer_is_completing() -> None:
+    alpha = ready(handover=True)
+    whole = alpha.accepted(NAME, 5)
+    alpha.accepted(NAME, 6, meta=(CUT_MARK,))
+    (publish,) = only([effect for peer in PEERS for effect in alpha.receipt(peer, whole)], f.Publish)
+    assert publish.items[0].path != PATH
+
+
+@pytest.mark.parametrize(("age_seconds", "origin"), [(60, "beta"), (-60, "alpha")])
+def test_a_link_to_a_model_from_before_all_kept_versions_publishes_nothing(age_seconds: int, origin: str) -> None:
+    alpha = ready(versions=1, handover=True).has(record(NAME, 6), record("model/models/own.pth", 5, "alpha"))
+    link = place(PATH, 5, mtime_s=NOW // 1000 - age_seconds).left_alone()
+    alpha.done(replace(alpha.put(NAME, 5, meta=(LINK_MARK,)), place=link))
+    assert alpha.catalog.versions(NAME)[0].origin == origin
