@@ -6,7 +6,9 @@ import errno
 import os
 import stat
 from dataclasses import dataclass
+from pathlib import Path
 
+from protocol.clock import HLC_MAX
 from storage.blobstore.leases import OpenState, writer_of
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
@@ -64,3 +66,10 @@ def log_identity(database: str) -> FileIdentity | None:
     except OSError:
         return None
     return FileIdentity.of(status) if status.st_size else None
+
+
+def last_commit_ns(file: Path) -> int:
+    """Return a file's modification time. A database's WAL counts too, because commits go there first."""
+    wal = log_identity(str(file))
+    newest_ns = max(file.stat().st_mtime_ns, wal.mtime_ns if wal else 0)
+    return min(newest_ns, HLC_MAX)  # the largest number in a record

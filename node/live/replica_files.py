@@ -27,6 +27,7 @@ from protocol.clock import modified_ns
 from protocol.composites import position_of
 from protocol.fleet import Fleet
 from protocol.names import called
+from protocol.replication.lineage import kept_label
 from protocol.values import MODIFIED, OPEN_MARK, SNAPSHOT_MARK, Digest, Place, Record
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobs import FileBlob
@@ -117,6 +118,7 @@ def _note_for(record: Record, path: str, checksum: int | None) -> Note:
         hlc=record.hlc,
         checksum=checksum,
         original_mtime_ns=modified_ns(record),
+        kept_label=kept_label(record),
         is_whole=not marks.is_paged(record),
     )
 

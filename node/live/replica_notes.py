@@ -61,6 +61,7 @@ class Note:
     wal_mtime_ns: int = 0
     checksum: int | None = None  # of a database's pages; releases up to 0.5.0 noted none
     original_mtime_ns: int = 0
+    kept_label: str = ""  # of the copy that keeps this content if another machine takes its writer's name
     is_whole: bool = False  # the file has a whole version, and not a snapshot of a stream
     may_be_absent: bool = False  # the agent is creating or removing the file, so no user has deleted it
     updating: bool = False  # the file may have any size and mtime

@@ -21,7 +21,7 @@ from protocol.clock import age_ms
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import ReplicaDeleted
-from protocol.names import InvalidNameError, called, plain_name
+from protocol.names import InvalidNameError, called, name_apart, plain_name
 from protocol.retention import live_expiry
 from protocol.streams import pruning
 from protocol.values import SNAPSHOT_MARK, Place, Record, State
@@ -160,6 +160,9 @@ class Replicas(Assembler):
         """Bring a replica to the newest source whose content is here. Return the seconds to the next attempt."""
         newest = sources[0]
         note = self.files.notes.get(stream)
+        if note is not None and self._awaits_kept_copy(note):
+            self._stale.add(stream)
+            return TICK_SECONDS
         if note is not None and note.hlc > newest.hlc:  # a user has deleted the snapshot that the file has
             await self._remove(stream, to_trash=True)
         records = self._newest_held(sources)
@@ -178,6 +181,21 @@ class Replicas(Assembler):
             is_recent = age_ms(newest.hlc, self._context.now_ms()) < RECENT_SECONDS * 1000
             return min(first_file_seconds, WANTED_SECONDS if is_recent else HELD_SECONDS)
         return self._update_interval(newest)
+
+    def _awaits_kept_copy(self, note: Note) -> bool:
+        """Whether a replica has a replaced machine's data, which is about to get a file of its own.
+
+        The successor's data waits for that, so that programs find the earlier rows at all times.
+        """
+        kept = name_apart(note.stream, note.kept_label)
+        state = self.state_of(kept)
+        if state.path is not None or state.obstacle:
+            return False
+        sources = self._sources(self._context.core.streams.snapshots(kept), self._live_versions(kept))
+        if self._newest_held(sources) is None or not self._possible_paths(sources[0]):
+            return False
+        self.refresh_soon(kept)
+        return True
 
     async def _apply(self, stream: str, records: list[Record] | None) -> Path | NoUpdate:
         """Update a replica to these records in a thread. Without records, only verify it."""

@@ -35,6 +35,7 @@ from node.ingest.sqlite.snapshot import (
 )
 from node.ingest.sqlite.source import DatabaseSource
 from node.ingest.sqlite.unlocked_copy import ATTEMPT_SECONDS
+from node.ingest.stability import last_commit_ns
 from node.live import marks
 from node.live.capture import Capture, Snapshot
 from protocol.composites import Meta
@@ -269,16 +270,13 @@ class Tracker:
         return reader.size
 
     def _file_meta(self) -> Meta:
-        """Return the metadata that describes the file. The WAL's mtime counts too, because commits go there first."""
+        """Return the metadata that describes the file."""
         status = os.stat(self._path)
-        modified_ns = max(0, status.st_mtime_ns)
-        with suppress(OSError):
-            modified_ns = max(modified_ns, os.stat(f"{self._path}-wal").st_mtime_ns)
         meta: Meta = (
             (marks.CONTENT, self.source.content),
             (marks.BYTES, self.saved_bytes),
             (marks.MODE, status.st_mode & 0o777),
-            (MODIFIED, modified_ns),
+            (MODIFIED, last_commit_ns(Path(self._path))),
         )
         if isinstance(self.source, DatabaseSource):
             meta += used_meta(self.capture.header, self.saved_bytes)

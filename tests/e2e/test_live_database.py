@@ -10,13 +10,13 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from blake3 import blake3
 
 from node.demo.game import SCHEMA, SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, lines, running
 from tests.support.databases import writing
 from tests.support.lengths import scaled
+from tests.support.live_files import dump_of
 
 pytestmark = pytest.mark.processes
 PATH, NAME = "games/live.db", "game/a/games/live.db"
@@ -45,20 +45,19 @@ def playing(fleet: LocalFleet) -> Iterator[list[SelfPlay]]:
 
 
 class Collector:
-    """Copies each version of a replica as it appears. Versions are renamed into place, so none is partly written."""
+    """Copies each version of a replica as it appears. It takes no SQLite lock, like `cp`."""
 
     def __init__(self, fleet: LocalFleet, node: str, folder: Path) -> None:
         self.replica = fleet.nodes[node].root / "peers/a" / PATH
         self.folder = folder
         self.versions: list[Path] = []
-        self._last = (0, 0)
+        self._last = b""
 
     def look(self) -> int:
         """Collect the current version if it is new, and return the number collected so far."""
         if self.replica.exists():
-            with self.replica.open("rb") as file:  # a rename over the path does not affect the open file
-                status = os.fstat(file.fileno())
-                found = (status.st_ino, status.st_mtime_ns)
+            with self.replica.open("rb") as file:
+                found = os.pread(file.fileno(), 100, 0)  # the header has a change counter
                 if found != self._last:
                     self._last = found
                     kept = self.folder / f"{len(self.versions):03}.db"
@@ -80,7 +79,10 @@ def collect(count: int, folder: Path) -> list[Path]:
 
         def is_durable() -> bool:
             facts = fleet.where("c", NAME)
-            return bool(facts and facts["durable"] and facts["blake3"] == blake3(replica.read_bytes()).hexdigest())
+            if not (facts and facts["durable"]):
+                return False
+            fleet.spore("c", "get", NAME, "-o", str(fleet.folder / "newest.db"))
+            return dump_of(fleet.folder / "newest.db") == dump_of(replica)
 
         fleet.until(is_durable, "b's version is the newest and is durable, says c", GENEROUS_SECONDS)
         assert not list(replica.parent.glob("*-wal")) + list(replica.parent.glob("*-shm"))

@@ -46,12 +46,11 @@ def acknowledged(fleet: LocalFleet, name: str = NAME) -> None:
     assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["durable"]
 
 
-def shows(fleet: LocalFleet, node: str, path: str, dump: str) -> None:
+def shows(fleet: LocalFleet, node: str, path: str, dump: str, journal_mode: str = "delete") -> None:
     def is_current() -> bool:
         replica = fleet.nodes[node].root / path
         with suppress(FileNotFoundError, sqlite3.OperationalError):  # it does not exist yet
-            # Opening an earlier replica in WAL mode would leave files beside it, which then keep its path.
-            return replica.read_bytes()[18] == 1 and dump_of(replica) == dump
+            return replica.exists() and dump_of(replica, journal_mode) == dump
         return False
 
     fleet.until(is_current, f"{node} has the current rows in {path}", GENEROUS_SECONDS)
@@ -251,9 +250,10 @@ def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_ou
                 "c may run an older release, so this is a whole version"
             )
             started(fleet, "c")
-            for each, path in ((player, f"peers/a/{PATH}"), (writer, "runs/study")):
+            # The closed study arrived as an ordinary file, which keeps its journal mode.
+            for each, path, mode in ((player, f"peers/a/{PATH}", "delete"), (writer, "runs/study", "wal")):
                 each.run(PLAY)
-                shows(fleet, "b", path, each.run("dump"))
+                shows(fleet, "b", path, each.run("dump"), mode)
             notes = fleet.nodes["b"].root / ".spore/live"
             fleet.until(lambda: len(list(notes.glob("*.json"))) == 2, "both are streams", GENEROUS_SECONDS)
         acknowledged(fleet, name)  # so far, only b is known to have the last commit

@@ -47,7 +47,7 @@ ALLOWED = {
     "remove a second name or an assembled copy of stored content": """
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
         node/api/handlers/conflict.py:1 node/directories/replica_trees.py:1 node/directories/replicas.py:1
-        node/live/plain_file.py:3 node/live/replica_files.py:2
+        node/live/transactions.py:2 node/live/replica_files.py:2
     """,
     "remove a temporary directory, or a damaged one that an intact copy replaces": """
         storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4
@@ -66,7 +66,7 @@ ALLOWED = {
         storage/blobstore/claims.py:2 storage/wal/log.py:2 storage/wal/recovery.py:1 node/agent/catalog.py:1
         node/agent/root_import.py:1 node/api/server.py:2 node/backup/scheduler.py:1 node/backup/verified_cache.py:1
         node/directories/replica_notes.py:2 node/enrollment/installed_config.py:1 node/watch/attempts.py:1
-        node/watch/unclosed.py:1
+        node/watch/unclosed.py:1 node/live/replica_notes.py:1
     """,
 }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mutant import Mutant
 
 LIVE = "Live databases"
+REPLICAS = "-x tests/node/live/test_replica_files.py"
 SOURCE, SEGMENTS = "-x tests/node/live/test_database_source.py", "-x tests/node/live/test_segments.py"
 USERS = "-x tests/node/live/test_other_users.py"
 MODES = "-x tests/node/live/test_journal_modes.py"
@@ -29,10 +30,34 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "overwrites a user's commit after an interrupted update",
-        "node/live/replica_files.py",
-        "return not plain_file.has_no_commit_since(fd, note.counter)",
-        "return False",
-        f"{USERS} -k interrupted",
+        "node/live/plain_file.py",
+        "if checksum not in (note.checksum, note.next_checksum):",
+        "if False:",
+        f"{REPLICAS} -k interrupted",
+    ),
+    Mutant(
+        LIVE,
+        "overwrites a user's commit that arrives during the checkpoint of a replica",
+        "node/live/transactions.py",
+        " and self._wal.read_index().commits == self._wal.index.commits:",
+        ":",
+        f"{REPLICAS} -k our_checkpoint",
+    ),
+    Mutant(
+        LIVE,
+        "takes a reader's switch to WAL mode for an edit",
+        "node/live/plain_file.py",
+        "_FIELDS_WITHOUT_DATA = (FORMAT_VERSIONS, ",
+        "_FIELDS_WITHOUT_DATA = (",
+        f"{REPLICAS} -k wal_mode",
+    ),
+    Mutant(
+        LIVE,
+        "writes frames that SQLite cannot recover",
+        "node/live/wal_writer.py",
+        "checksum_of(start + content, order, checksum)",
+        "checksum_of(start + content, order)",
+        f"{REPLICAS} -k wal_mode",
     ),
     Mutant(
         LIVE,
@@ -93,10 +118,10 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LIVE,
         "updates a plain file while a program reads it",
-        "node/live/plain_file.py",
-        "    if not _lock_out_readers(fd):",
-        "    if False:",
-        f"{SEGMENTS} -k open_connection",
+        "node/live/transactions.py",
+        "if not _within(READERS_SECONDS, self._lock_out_readers):",
+        "if False:",
+        f"{REPLICAS} -k open_connection",
     ),
     Mutant(
         LIVE,

@@ -87,11 +87,11 @@ def program(path: Path) -> Iterator[Program]:
         running.kill()
 
 
-def dump_of(path: Path) -> str:
+def dump_of(path: Path, journal_mode: str = "delete") -> str:
     """Check a self-contained database, and return what `Program` returns for "dump"."""
     with closing(sqlite3.connect(f"file://{path}?mode=ro", uri=True)) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-        assert connection.execute("PRAGMA journal_mode").fetchone() == ("delete",)
+        assert connection.execute("PRAGMA journal_mode").fetchone() == (journal_mode,)
         return sha256("".join(connection.iterdump()).encode()).hexdigest()
 
 

@@ -33,12 +33,12 @@ from node.ingest.sqlite.snapshot import (
     SnapshotFacts,
     SourceBusyError,
 )
-from node.ingest.stability import log_identity
+from node.ingest.stability import last_commit_ns, log_identity
 from protocol.effects import Report
 from protocol.errors import Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import InvalidNameError, name_of
-from protocol.values import SNAPSHOT_MARK, Digest, NodeId, Record, State
+from protocol.values import MODIFIED, SNAPSHOT_MARK, Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
 from storage.errors import StoreError
 
@@ -508,6 +508,7 @@ class SnapshotScheduler:
 
         began_at = time.time()
         mode = source.stat().st_mode
+        modified = (MODIFIED, last_commit_ns(source))
         umask = umask_meta(self._ingestor.root, source)
         copy, facts = self._copy(database, source, may_open=may_open, may_lock=attempt.may_lock)
         copied_at = time.monotonic()
@@ -518,7 +519,7 @@ class SnapshotScheduler:
         accepted = self._ingestor.blobstore.accept_temp_file(copy, mode)
         database.last = LastSnapshot(facts, accepted.digest, began_at)
         database.schedule.cost_seconds = facts.seconds + time.monotonic() - copied_at
-        return Ingested(accepted, reset, (SNAPSHOT_MARK, *used, *umask))
+        return Ingested(accepted, reset, (SNAPSHOT_MARK, modified, *used, *umask))
 
     def _copy(self, database: Database, source: Path, *, may_open: bool, may_lock: bool) -> tuple[Path, SnapshotFacts]:
         """Copy a database to a new temp file, and return that file. The method depends on what this host may do:
