@@ -76,7 +76,7 @@ def test_a_persistent_node_is_listed_with_the_role(fleet: LocalFleet) -> None:
     assert "persistent (selfplay)" in token(fleet, "list")
 
 
-def test_a_listed_node_keeps_its_role_and_is_told_so(fleet: LocalFleet) -> None:
+def test_a_listed_node_keeps_its_role_and_join_says_so(fleet: LocalFleet) -> None:
     printed = join(fleet, "listed", token(fleet, "--role", "selfplay"), "--anew")
     assert "the hosts file gives it the role storage" in printed
     assert "receives no model files" in printed

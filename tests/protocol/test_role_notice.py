@@ -1,4 +1,4 @@
-"""Tests which nodes are told that their role receives nothing."""
+"""Tests which nodes get the notice that their role receives nothing."""
 
 import pytest
 
