@@ -44,7 +44,8 @@ def sync(
     Selects all artifacts, or `names` (full names, globs, or last parts such as `best.pth`), or those with
     `configuration` in their name. `kind` restricts any of these. `priority` is low, normal, high or critical. If this
     node does not hold an artifact, the target downloads it from a holder with the priority of its kind. The result
-    lists what was not transferred within `timeout` seconds, and is false if there is any.
+    lists what was not transferred within `timeout` seconds, and is false if there is any. It also lists the files that
+    this node wants, and that are still missing or behind in its root.
     """
     if names is not None and configuration is not None:
         raise Refused("give either names or configuration=, not both")

@@ -64,6 +64,14 @@ groups:
           summary: "{{ $labels.node }} accepts no replicas because its disk limit is reached"
           action: "free space, or raise max_disk_usage_percent in its hosts file entry"
 
+      - alert: SporeNotDelivered
+        # A large download takes long without any fault.
+        expr: spore_undelivered_seconds{code!~"in_progress|queued"} > 120 or spore_undelivered_seconds > 3600
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.name }} has been {{ $labels.state }} on {{ $labels.node }} for {{ $value | humanizeDuration }} ({{ $labels.code }})"
+          action: "run spore status on the node for the cause and the remedy"
+
       - alert: SporeDrainingForLong
         expr: spore_draining == 1
         for: 6h

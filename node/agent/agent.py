@@ -20,6 +20,7 @@ from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
 from node.agent.database_lags import DatabaseLags
+from node.agent.delivery.monitor import DeliveryMonitor
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
 from node.agent.leftovers import Leftovers
@@ -131,7 +132,8 @@ class Agent(AgentContext):
         self.run_monitor = RunMonitor(self, self.runs, obstacles, self.is_snapshot_durable)
         self.absent_content = AbsentContent(self)
         self.database_lags = DatabaseLags(self, self.live, self.watches, self.external)
-        self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.database_lags)
+        self.delivery_monitor = DeliveryMonitor(self, self.live.replicas, self.directories.replicas)
+        self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.database_lags, self.delivery_monitor)
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
@@ -175,6 +177,7 @@ class Agent(AgentContext):
         self.absent_content.refresh()
         self.spawn(self.persist(self.absent_content.follow))
         self.spawn(self.database_lags.follow(), permanent="periodic: database_lags")
+        self.delivery_monitor.start()
         self.alerts.start()
         self.spawn(self.persist(self.runs.end_abandoned))
         self.spawn(self.persist(erasure.erase_trash, self), permanent="periodic: erase_trash")
@@ -191,10 +194,12 @@ class Agent(AgentContext):
         self.external.buckets.on_committed(batches)
         self.run_monitor.index.on_committed(batches)
         self.run_monitor.on_committed(batches)
+        self.delivery_monitor.on_committed(batches)
 
     def _on_many_records(self) -> None:
         self.external.buckets.on_many_records()
         self.catalog.invalidate()
+        self.delivery_monitor.sweep_soon()
 
     async def want(self, record: Record) -> Reason:
         why = await super().want(record)
@@ -525,6 +530,7 @@ class Agent(AgentContext):
         routing = self.fleet.routing_for(self.node)
         self.space.set_limits(DiskLimits.of(routing))
         self.limits.apply()
+        self.delivery_monitor.sweep_soon()
         self.deliveries.follow_fleet()
         self.external.buckets.follow_fleet()
         self.spawn(self.persist(self._watch_again))
@@ -562,4 +568,5 @@ class Agent(AgentContext):
         return replace(own, lost_artifacts=sum(counts.values()), lost_bytes=lost_bytes, lost_kinds=tuple(counts))
 
     async def render_metrics(self) -> bytes:
-        return self.metrics.render(self, await self.run_monitor.recent_in_turns(), await self.exposure())
+        runs = await self.run_monitor.recent_in_turns()
+        return self.metrics.render(self, runs, await self.exposure(), self.delivery_monitor)

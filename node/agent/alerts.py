@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.absent_content import AbsentContent
 from node.agent.database_lags import DatabaseLags
+from node.agent.delivery.monitor import DeliveryMonitor
 from node.alerts.delivery import deliver
 from node.alerts.payload import notice_of_test, payload_of
 from node.alerts.settings import AlertSettingsError, Settings, load_settings
@@ -20,7 +21,7 @@ from node.runtime import procedures
 from node.runtime.polling import next_poll
 from protocol.alerts import cluster
 from protocol.alerts.monitor import Inputs, Monitor
-from protocol.alerts.records import EXPIRES, LAGGING, Role
+from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, Role
 from protocol.alerts.sender import POLL_MS, Failure, Sender
 from protocol.alerts.values import Notice
 from protocol.effects import Report
@@ -45,7 +46,15 @@ FLUSH_SECONDS = 20.0  # three attempts
 class Alerts:
     """Call `start` once the core exists."""
 
-    def __init__(self, context: AgentContext, runs: RunMonitor, absent: AbsentContent, lags: DatabaseLags) -> None:
+    def __init__(
+        self,
+        context: AgentContext,
+        runs: RunMonitor,
+        absent: AbsentContent,
+        lags: DatabaseLags,
+        delivery: DeliveryMonitor,
+    ) -> None:
+        self._delivery = delivery
         self._lags = lags
         self._absent = absent
         self._context, self._runs = context, runs
@@ -163,7 +172,7 @@ class Alerts:
             context.spawn(context.persist(self._scan), permanent="periodic: scan_for_alerts")
 
     async def _publish_conditions(self) -> None:
-        """Tell the senders while this node's certificate is about to expire, or one of its databases lags."""
+        """Tell the senders while this node's certificate is about to expire, a database lags or a file is missing."""
         context, identity = self._context, self._context.contexts.identity
         self._inputs.authority_expires_ms = 1000 * describe_ca(identity.authority_pem).not_after
         facts, name = identity.facts, renewed_name(context.node)
@@ -172,9 +181,16 @@ class Alerts:
         stated = known.meta if known is not None else ()
         expires = facts.not_after if is_expiring else None
         lagging = self._lags.alert_text()
-        if (number_in(stated, EXPIRES), text_in(stated, LAGGING)) != (expires, lagging):
+        undelivered = self._delivery.alert_text()
+        before = (number_in(stated, EXPIRES), text_in(stated, LAGGING), text_in(stated, UNDELIVERED))
+        if before != (expires, lagging, undelivered):
             expiry = ((EXPIRES, facts.not_after),) if is_expiring else ()
-            meta = (("authorities", known_authorities(identity)), *expiry, (LAGGING, lagging))
+            meta = (
+                ("authorities", known_authorities(identity)),
+                *expiry,
+                (LAGGING, lagging),
+                (UNDELIVERED, undelivered),
+            )
             await procedures.declare(context, Declare(0, name, meta))
 
     # --- sending ---

@@ -14,10 +14,13 @@ from protocol.run_states import FAILED, INTERRUPTED, RUNNING, UNSAFE
 from protocol.runs.health import Protection, RunHealth
 
 if TYPE_CHECKING:
+    from node.agent.delivery.monitor import DeliveryMonitor
     from node.runtime.context import AgentContext
 
 # Investigate if it exceeds a minute for any `name`. Run `spore risk`.
 LAG = ("spore_replication_lag_seconds", "age of the oldest change to a live database or log that is not durable yet")
+# Investigate if it exceeds a few minutes. At most 100 files are listed.
+UNDELIVERED = ("spore_undelivered_seconds", "for how long a file that this node wants has been missing or behind")
 GAUGES = {
     # Investigate if it does not return to 0 within minutes of the last write. Run `spore risk`.
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
@@ -37,6 +40,8 @@ GAUGES = {
     "spore_unprotected_files": "files in the root that are not protected, as of the last scan",
     # Investigate if it grows.
     "spore_unprotected_bytes": "bytes of those files",
+    # Investigate if it stays above 0. `spore status` names the files and the causes.
+    "spore_undelivered_files": "files that this node wants, and that are missing or behind in its root",
     # Investigate if it is 1 and nobody plans to stop the node. Run `spore drain --undo`.
     "spore_draining": "1 while this node is drained: it accepts no replicas",
     # Investigate if it is below a quarter of the certificate's lifetime, so renewal is failing. At 0 all peers reject
@@ -105,10 +110,17 @@ RUN_GAUGES = {  # labelled with `run`
 class Metrics:
     """Reads the gauges at each scrape. The first scrape imports the libraries, since most agents are never scraped."""
 
-    def render(self, context: AgentContext, runs: list[RunHealth], exposure: Exposure) -> bytes:
+    def render(
+        self, context: AgentContext, runs: list[RunHealth], exposure: Exposure, monitor: DeliveryMonitor
+    ) -> bytes:
         from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
         registry, values = CollectorRegistry(), self._read(context, exposure)
+        delivery = monitor.facts()
+        values["spore_undelivered_files"] = delivery["undelivered"]
+        undelivered = Gauge(*UNDELIVERED, labelnames=["name", "state", "code"], registry=registry)
+        for file in delivery["files"]:
+            undelivered.labels(file["name"], file["state"], file["code"]).set(file["seconds"])
         for name, text in GAUGES.items():
             Gauge(name, text, registry=registry).set(values[name])
         lags = Gauge(*LAG, labelnames=["name"], registry=registry)

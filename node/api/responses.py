@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         BreakerStatus,
         ClusterTotals,
         ConfigStatus,
+        DeliveryStatus,
         Disk,
         MemberCounts,
         Notices,
@@ -483,6 +484,8 @@ class Status(TypedDict):
     database_codes: dict[str, Code]
     lag_seconds: dict[str, float]  # for each live database or log, the age of its oldest change that is not durable
     lag_advice: dict[str, str]  # for each database that lags by more than five seconds, the cause and the remedy
+    delivery: DeliveryStatus
+    role_notice: str  # a message if the kinds leave out this node's role; otherwise empty
     unprotected: Unprotected
     members: MemberCounts
     catching_up: bool  # the node still lacks much of the cluster's metadata

@@ -29,6 +29,7 @@ TICK_SECONDS = 0.2  # minimum between ticks, because each redraws the whole page
 OWN_CHECK_SECONDS, ASKED_CHECK_SECONDS = 4.0, 60.0  # safety check deadlines; the second matches `spore safe`
 CHART_SECONDS = 120.0
 ALERTS_MAX = 10
+UNDELIVERED_MAX = 3
 AGES_MAX, PUSHES_MAX = 12, 3
 AGES_NODES_MAX = 100  # `age` plans across all nodes for each origin, which takes seconds in larger clusters
 RISKS_MAX = 200  # rows fetched; any further artifacts count as not backed up
@@ -186,6 +187,10 @@ class Feed:
                 self._hurry(query)
         facts = {key: status[key] for key in STATUS}
         facts["only_copy"] = status.get("only_copy", "")
+        facts["role_notice"] = status.get("role_notice", "")
+        delivery = status.get("delivery", {})
+        facts["undelivered"] = delivery.get("undelivered", 0)
+        facts["undelivered_files"] = delivery.get("files", [])[:UNDELIVERED_MAX]
         facts["config_alarms"] = status.get("config", {}).get("alarms", [])
         facts["disk"] = {key: status["disk"][key] for key in ("used_percent", "cap_percent", "accepting", "trouble")}
         self._publish("status", {**facts, "log_full": bool(status["wal"]["waits_seconds"])}, began)

@@ -114,6 +114,13 @@ def assembled_paths(own: Path) -> set[str]:
     return paths
 
 
+def stored_note(own: Path, stream: str) -> Note | None:
+    """Read a stream's note from a store's `.spore`, where any node that shares the root may have written it."""
+    with suppress(OSError, ValueError, TypeError):
+        return _read_note(own / NOTES_FOLDER / f"{path_key(stream)}.note")
+    return None
+
+
 def _read_note(file: Path) -> Note:
     """Read a note without its hashes. Raises OSError, and ValueError or TypeError if it is malformed."""
     with file.open("rb") as lines:

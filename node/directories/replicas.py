@@ -204,7 +204,7 @@ class DirectoryReplicas(Assembler):
     async def _needs_rebuilding(self, note: Note) -> bool:
         """Whether a replica is at a former path, or was changed in a `replicas` directory."""
         context = self._context
-        has_moved = note.path not in self._paths(Record(note.index, note.hlc, note.origin, NO_DIGEST, NO_DIGEST, 0))
+        has_moved = note.path not in self.paths(Record(note.index, note.hlc, note.origin, NO_DIGEST, NO_DIGEST, 0))
         if not (has_moved or context.fleet.in_replicas_folder(note.path)):
             return False
         if not await context.in_thread(os.path.lexists, context.store.root / note.path):
@@ -264,12 +264,12 @@ class DirectoryReplicas(Assembler):
         try:
             with closing(SnapshotParts(self._context, index)) as parts:
                 open_archive = partial(SnapshotArchive, parts)
-                await self._in_thread(partial(self.trees.update, index, open_archive, self._paths(index)))
+                await self._in_thread(partial(self.trees.update, index, open_archive, self.paths(index)))
         except SporeError:
             if not self._context.core.streams.retirements.covers(index):  # its retirement causes another refresh
                 raise
 
-    def _paths(self, index: Record) -> list[str]:
+    def paths(self, index: Record) -> list[str]:
         """Return the paths at which a replica may be created, best first. They are those that an archive would take.
 
         On a shared root they must be in a directory for replicas, because the other nodes of that root would ingest a

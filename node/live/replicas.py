@@ -299,7 +299,7 @@ class Replicas(Assembler):
             return HELD_SECONDS
         stated_size = max(map(marks.size_of, records))  # only an index states one
         size = stated_size or sum(record.size for record in records)
-        paths = self._possible_paths(records[0])
+        paths = self.possible_paths(records[0])
         can_continue = await self._in_thread(partial(self.files.extend_first_file, stream, segments, size, paths))
         arrival.is_given_up = not can_continue
         self._stale.add(stream)  # so that the attempt is repeated even without a new record
@@ -341,10 +341,10 @@ class Replicas(Assembler):
 
     def normal_path(self, record: Record) -> str | None:
         """Return the path at which a user expects a replica, or None if this node must not assemble the file there."""
-        paths = self._possible_paths(record)
+        paths = self.possible_paths(record)
         return paths[0] if paths and paths[0] == self._context.core.policy.plain_path(record) else None
 
-    def _possible_paths(self, record: Record) -> list[str]:
+    def possible_paths(self, record: Record) -> list[str]:
         """Return the paths at which a replica may be, best first: the normal one, and perhaps one below `peers/`."""
         context = self._context
         if context.core.ctx.writer(record.origin) == context.core.ctx.writer(context.node):
@@ -386,7 +386,7 @@ class Replicas(Assembler):
         normal = self.normal_path(index)
         if normal and called(index.name) not in self.files.notes and self._is_being_vacated(normal, index):
             return [normal]
-        return self._possible_paths(index)
+        return self.possible_paths(index)
 
     def _is_being_vacated(self, path: str, index: Record) -> bool:
         """Whether the replica of a whole version may be at a path, and will soon be deleted in favor of the stream.

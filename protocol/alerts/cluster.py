@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from protocol.alerts.records import EXPIRES, LAGGING, NodeReport, stated_problems
+from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, NodeReport, stated_problems
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
 from protocol.gossip.members import Membership
 from protocol.names import RESERVED_KIND, called, is_composite
@@ -20,6 +20,10 @@ QUOTA_SHARE, QUOTA_RECOVERY_SHARE = 0.9, 0.85
 EXPIRY_SHARE = 6  # a certificate is renewed with a third of its life left, so with a sixth, renewals have long failed
 AUTHORITY_MS = 180 * 86_400_000  # twice the life of a node's certificate
 AUTHORITY = "the certificate authority"  # no node has this name
+_LAGS = (  # the meta field in which a node reports each, its event and its message
+    (LAGGING, Event.DATABASE_LAGGING, "commits on {node} are not durable after a minute, in {text}"),
+    (UNDELIVERED, Event.NOT_DELIVERED, "on {node}, {text}. `spore status` there lists all such files"),
+)
 
 
 def is_answering(members: Membership, node: NodeId) -> bool:
@@ -108,16 +112,17 @@ def _shortage_of(view: StreamView, row: Member, report: NodeReport, was_sent: bo
 
 
 def observe_lags(view: StreamView, found: Observation) -> None:
-    """Add an alert for each node that has reported a lagging database. The loss of that node is no recovery."""
+    """Add an alert for each node that reports a lagging database or a missing file. Its loss is no recovery."""
     for record in stated_problems(view.ctx):
         node = record.origin
-        text = text_in(record.meta, LAGGING)
-        if not text or node in view.members.removed:
-            continue
-        if view.members.is_alive(node):
-            found.add(Event.DATABASE_LAGGING, node, f"commits on {node} are not durable after a minute, in {text}")
-        else:
-            found.undecided.add((Event.DATABASE_LAGGING, node))
+        for field, event, message in _LAGS:
+            text = text_in(record.meta, field)
+            if not text or node in view.members.removed:
+                continue
+            if view.members.is_alive(node):
+                found.add(event, node, message.format(node=node, text=text))
+            else:
+                found.undecided.add((event, node))
 
 
 def is_expiring(not_before_seconds: int, not_after_seconds: int, now_ms: int) -> bool:

@@ -5,6 +5,7 @@
 
 A node whose certificate is about to expire adds `expires` to `spore/renewed/NODE`, which a guest may write too.
 A node with a lagging database adds `lagging` there, because released nodes accept no other record about a guest.
+A node that lacks a wanted file adds `undelivered`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from protocol.values import Hlc, NodeId, Record, State, number_in, text_in
 SENT, REPORTS, RENEWED = (f"{RESERVED_KIND}/{word}" for word in ("alerts", "alerting", "renewed"))
 EXPIRES = "expires"  # in Unix seconds
 LAGGING = "lagging"  # see `lag.LagReport`
+UNDELIVERED = "undelivered"  # a wanted file that is missing or behind, and why
 RECORDS_MAX = 50_000  # per lookup; a run has a few
 OCCURRENCES_MAX = 16  # more than an outbox keeps for one key
 _EVENTS = {str(event): event for event in Event}
@@ -79,12 +81,13 @@ def all_sent(ctx: Context) -> dict[Key, Sent]:
 
 
 def stated_problems(ctx: Context) -> list[Record]:
-    """Return the records in which nodes report an expiring certificate or a lagging database."""
+    """Return the records in which nodes report an expiring certificate, a lagging database or a missing file."""
     return ctx.catalog.parsed_below(RENEWED, RECORDS_MAX, _if_problem)
 
 
 def _if_problem(record: Record) -> Record | None:
-    return record if text_in(record.meta, LAGGING) or number_in(record.meta, EXPIRES) is not None else None
+    text = text_in(record.meta, LAGGING) or text_in(record.meta, UNDELIVERED)
+    return record if text or number_in(record.meta, EXPIRES) is not None else None
 
 
 def after(notice: Notice, before: Sent | None, node: NodeId) -> Sent:

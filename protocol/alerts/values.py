@@ -20,6 +20,7 @@ class Event(StrEnum):
     RUN_WENT_BACKWARDS = "run_went_backwards"
     NO_LIVE_COPY = "no_live_copy"
     DATABASE_LAGGING = "database_lagging"
+    NOT_DELIVERED = "not_delivered"
     HOLDER_FULL = "holder_full"
     ROOT_CHANGED = "root_changed"
     CERTIFICATE_EXPIRING = "certificate_expiring"

@@ -195,6 +195,14 @@ class DiskSpace:
             cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
             return used_bytes <= min(cap_bytes, usage.total_bytes - self._limits.min_free_bytes)
 
+    def refusal(self, size_bytes: int) -> str:
+        """Return why a replica of this size would be rejected even with an empty trash, or "". Changes nothing."""
+        with self._lock:
+            usage = self._usage()
+            if usage is not None:
+                usage = DiskUsage(usage.used_bytes - self.trash_bytes, usage.available_bytes + self.trash_bytes)
+            return self._refusal(usage, -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES)
+
     def set_limits(self, limits: DiskLimits) -> None:
         self._limits = limits  # one reference, so the event loop need not wait for the lock
 

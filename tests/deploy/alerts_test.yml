@@ -76,3 +76,14 @@ tests:
           - {labels: '{alertname="SporeRunFailed", run="crashed"}', value: 1}
           - {labels: '{alertname="SporeRunStoppedSaving", run="hung"}', value: 1}
           - {labels: '{alertname="SporeRunWentBackwards", run="restarted"}', value: 1}
+  - interval: 1m
+    input_series:
+      - {series: 'spore_undelivered_seconds{node="full", code="disk_full"}', values: "0+60x10"}
+      - {series: 'spore_undelivered_seconds{node="new", code="in_progress"}', values: "0+60x10"}
+      - {series: 'spore_undelivered_seconds{node="stalled", code="queued"}', values: "3600+60x10"}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SporeNotDelivered", node="full"}', value: 1}
+          - {labels: '{alertname="SporeNotDelivered", node="stalled"}', value: 1}

@@ -26,6 +26,7 @@ from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.maintenance.recommendations import members_summary
+from protocol.placement.roles import role_notice
 from protocol.swim.claims import Standing
 from storage.blobstore.disk_space import DiskState
 
@@ -65,6 +66,7 @@ class StatusHandler:
     async def status(self, cluster: bool, brief: bool = False) -> r.Status:
         """Report this node's state. `brief` omits the fields that need a pass over all rows."""
         agent = self.agent
+        delivery = agent.delivery_monitor.facts() if brief else await agent.delivery_monitor.fresh_facts()
         totals = await agent.manifest.queries.totals()
         space, bounded = await agent.space_state(), agent.store_monitor.unless_hanging
         own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
@@ -102,6 +104,8 @@ class StatusHandler:
             "lag_seconds": agent.live.lags() | {lag.name: lag.seconds for lag in lags},
             "lag_advice": {lag.name: lag.advice for lag in lags if lag.exceeds(ADVICE_SECONDS) and not only_copy},
             "database_codes": {name: code_in(why) for name, why in databases.items()},
+            "delivery": delivery,
+            "role_notice": role_notice(agent.fleet, agent.core.ctx.host),
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
             "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},
             "catching_up": agent.core.anti_entropy.is_catching_up(),

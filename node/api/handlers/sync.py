@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from node.agent.agent import Agent
+from node.agent.delivery.expected import PAGE
+from node.agent.delivery.monitor import DOWNLOADING, GRACE_SECONDS, Gap
 from node.api import responses as r
 from node.api.snapshots import records_of, visible_artifacts
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -16,11 +18,14 @@ from protocol import events as e
 from protocol.composites import artifact_name
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.links.egress import WEIGHTS
-from protocol.names import check_node, is_composite
+from protocol.names import PART_KIND, called, check_node, is_composite
+from protocol.streams.marks import size_of
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
 
 PROGRESS_SECONDS = 0.5  # between progress rows
+WRITING_SECONDS = 30.0  # for a plain file whose content is here, if no obstacle is known
+WRITING_BYTES_PER_SECOND = 10e6  # a large one gets more time
 LEFT_MAX = 1_000  # unfinished artifacts that are listed; `left_count` includes the rest
 
 
@@ -70,19 +75,49 @@ class SyncHandler:
                 yield records[first : first + ITEMS_MAX]
 
     async def _page(self, records: list[Record], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
+        is_local = to in ("", self.agent.node)
+        files = {called(each.name): each for each in records if is_local and not each.name.startswith(f"{PART_KIND}/")}
         number, future = self.agent.request()
         future.cancel()  # the core sends no answer; the loop below polls its state
         self.agent.post(e.Sync(number, tuple(records), to))
         try:
             sync = self.agent.core.sync_requests.requests[number]
-            while not sync.ended and time.monotonic() < until:
+            stale = await self._gaps(files, list(files))  # after the event, which makes deleted replicas wanted again
+            while self._is_moving(sync, is_local) and time.monotonic() < until:
                 yield tally.row(sync)
                 await asyncio.sleep(PROGRESS_SECONDS)
-            tally.take(sync)
+            size_bytes = sum(size_of(files[name]) or files[name].size for name in stale)
+            until = min(until, time.monotonic() + WRITING_SECONDS + size_bytes / WRITING_BYTES_PER_SECOND)
+            gaps = await self._gaps(files, list(stale))
+            while any(map(_may_close, gaps.values())) and time.monotonic() < until:
+                yield tally.row(sync)
+                await asyncio.sleep(PROGRESS_SECONDS)
+                gaps = await self._gaps(files, list(gaps))
+            tally.take(sync, stale, gaps)
             yield tally.row(None)
         finally:
             self.agent.answers.pop(number, None)
             self.agent.post(e.Cancel(number))
+
+    async def _gaps(self, files: dict[str, Record], names: list[str]) -> dict[str, Gap]:
+        """Check these names in the root. A file needs only its version in `files`, or a busy one would never pass."""
+        found: dict[str, Gap] = {}
+        for first in range(0, len(names), PAGE):
+            _, gaps = await self.agent.delivery_monitor.check(names[first : first + PAGE])
+            found |= {gap.name: gap for gap in gaps if gap.found.hlc < files[gap.name].hlc}
+            await asyncio.sleep(0)
+        return found
+
+    def _is_moving(self, sync: SyncRequest, is_local: bool) -> bool:
+        """Whether a transfer may still succeed. The core would retry a download that does not fit forever."""
+        known = self.agent.delivery_monitor.gaps if is_local else {}
+        gaps = (known.get(called(item.record.name)) for item in sync.items.values() if not item.ended)
+        return any(gap is None or gap.why.code is not Code.DISK_FULL or _may_close(gap) for gap in gaps)
+
+
+def _may_close(gap: Gap) -> bool:
+    """Whether it is worth waiting for a file: it has no known obstacle, or a very recent one."""
+    return gap.why.code in (*DOWNLOADING, Code.UNSPECIFIED) or gap.seconds < GRACE_SECONDS
 
 
 class _Outcome(NamedTuple):
@@ -114,9 +149,16 @@ class _Tally:
             "why": Reason(code_in(waiting.why), f"{waiting.record.name}: {waiting.why}") if waiting else NO_REASON,
         }
 
-    def take(self, sync: SyncRequest) -> None:
+    def take(self, sync: SyncRequest, stale: dict[str, Gap], gaps: dict[str, Gap]) -> None:
+        """Count a page. `stale` has the files that the root lacked before it, and `gaps` those that it still lacks."""
         for item in sync.items.values():
-            self._take(item)
+            name = called(item.record.name)
+            outcome = replace(item, was_there=item.was_there and name not in stale)
+            if (gap := gaps.get(name)) and (not item.why or gap.why.code is Code.DISK_FULL):
+                code = Code.IO_ERROR if gap.why.code is Code.FILE_MISSING else gap.why.code  # clients act on that code
+                outcome.why = Reason(code, f"{gap.path} is {gap.state}: {gap.why}")
+                outcome.ended = True
+            self._take(outcome)
 
     def _take(self, item: Item) -> None:
         name = artifact_name(item.record.name)

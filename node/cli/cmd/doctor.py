@@ -23,8 +23,8 @@ from node.render.text import counted, plain, print_json
 def doctor(folder: Path | None, test_alert: bool, volume: Path | None, directory: Path, as_json: bool) -> int:
     """Check this node's set-up and say what to correct.
 
-    Checks the agent, the configuration, certificates, ports, clocks, disk caps, rate limits, runs, versions and
-    alerts, and changes nothing. Exits 1 if it finds a problem, and 0 if there are at most warnings.
+    Checks the agent, the configuration, certificates, ports, clocks, disk caps, rate limits, runs, delivery,
+    versions and alerts, and changes nothing. Exits 1 if it finds a problem, and 0 if there are at most warnings.
 
     It connects to up to 32 nodes. A clock that differs by over 2 s is a warning, and by over 5 min a problem. To check
     this node's firewall, run the command on another node.

@@ -60,7 +60,8 @@ def _print_status(facts: dict[str, Any]) -> None:
     _print_risk(facts)
     for run in facts.get("runs", ()):
         print(f"run      {plain(run['attention'])}")
-    _print_disk(facts["disk"])
+    _print_disk(facts["disk"], facts.get("delivery", {}).get("without_space", 0))
+    _print_delivery(facts)
     _print_root(facts.get("store", {}))
     _print_conflicts(facts)
     _print_lags(facts.get("lag_seconds", {}), facts.get("lag_advice", {}))
@@ -106,8 +107,23 @@ def _print_risk(facts: dict[str, Any]) -> None:
         print(f"notice   preemption notices from {plain(source)} cannot be read: {plain(why)}")
 
 
-def _print_disk(disk: dict[str, Any]) -> None:
+def _print_delivery(facts: dict[str, Any], shown: int = 10) -> None:
+    if notice := facts.get("role_notice"):
+        print(f"role     {plain(notice)}")
+    delivery = facts.get("delivery", {})
+    if not delivery.get("undelivered"):
+        return
+    print(f"delivery {delivery['undelivered']} of {counted(delivery['wanted'], 'wanted file')} missing or behind")
+    for file in delivery["files"][:shown]:
+        print(f"{file['state']:8} {plain(file['path'])}, for {in_time(file['seconds'])}: {plain(file['why'])}")
+    if delivery["undelivered"] > shown:
+        print(f"         and {delivery['undelivered'] - shown} more: see `spore status --json`")
+
+
+def _print_disk(disk: dict[str, Any], without_space: int) -> None:
     takes = "accepting" if disk["accepting"] else "failing" if disk.get("trouble") else "full, still sending"
+    if without_space and disk["accepting"]:
+        takes = f"too full for {counted(without_space, 'wanted file')}"
     print(f"disk     {disk['used_percent']:g}% used, accepts replicas up to {disk['cap_percent']:g}%: {takes}")
     if "other_bytes" in disk:
         most = f" (at most {in_bytes(disk['max_bytes'])})" if disk.get("max_bytes") else ""
@@ -133,7 +149,10 @@ def _print_conflicts(facts: dict[str, Any]) -> None:
     apart, behind = facts.get("set_apart", {}), facts.get("behind", {})
     if apart.get("artifacts"):
         print(f"conflict {amount(apart)} kept as conflict copies: `spore ls '*~*'`; `spore rm NAME` deletes one")
+    undelivered = {file["path"] for file in facts.get("delivery", {}).get("files", ())}
     for path in behind.get("paths", ()):
+        if path in undelivered:
+            continue
         print(f"behind   {plain(path)} is your own file; `spore get KIND/{plain(path)} --here` gets the newest version")
     if behind.get("count", 0) > len(behind.get("paths", ())):
         print(f"         and {behind['count'] - len(behind['paths'])} more")

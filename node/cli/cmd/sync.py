@@ -29,8 +29,8 @@ PRIORITY_WORDS = ("low", "normal", "high", "critical")
 def sync(glob: str | None, to: str, priority: str | None, timeout: float, directory: Path, as_json: bool) -> None:
     """Start all pending uploads and downloads now.
 
-    GLOB restricts the command to matching artifacts. Exits 1 if a transfer failed, and lists each such artifact with
-    the reason.
+    GLOB restricts the command to matching artifacts. Exits 1 if a transfer failed, or if a file that this node wants is
+    not current in its root, and lists each such artifact with the reason.
     """
     label = f"sync {glob or 'everything'}" + (f" to {to}" if to else "")
     run = partial(stream_result, directory, label, "sync", to=to, priority=priority or "", timeout_seconds=timeout)

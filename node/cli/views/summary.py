@@ -96,6 +96,8 @@ def _faults(facts: Fields) -> Iterator[str]:
         yield "drained: this node accepts no replicas until `spore drain --undo`"
     elif not (disk["accepting"] or facts.get("excluded")):
         yield f"the disk is too full for copies ({disk['used_percent']:g}% used); see `spore status`"
+    if undelivered := facts.get("delivery", {}).get("undelivered"):
+        yield f"missing or behind: {counted(undelivered, 'wanted file')}; `spore status` says why"
     if facts.get("wal", {}).get("waits_seconds"):
         yield "the WAL is full, and new files are waiting; `spore risk` says why"
     yield from facts.get("config", {}).get("alarms", ())

@@ -7,7 +7,7 @@ import { button, calm, chip, dated, h, head, name, sentence, show, table } from 
 import { STATES, awayState } from "./fleet.js";
 import { bytes, capital, clock, counted, number, some, span } from "./words.js";
 
-const ALERT_TITLES = { no_live_copy: "Data has no live copy", database_lagging: "A database lags", holder_full: "A holder is nearly full", root_changed: "A root has changed", certificate_expiring: "A certificate expires" };
+const ALERT_TITLES = { no_live_copy: "Data has no live copy", database_lagging: "A database lags", not_delivered: "A node lacks a file", holder_full: "A holder is nearly full", root_changed: "A root has changed", certificate_expiring: "A certificate expires" };
 const HOLD_MS = 2500;
 let lastNo = { until: 0 };
 
@@ -101,6 +101,12 @@ function* away({ away: first, away_count: count }) {
   if (rest) yield ["bad", title, `${such.join(", ")}${rest > such.length ? ", …" : "."} If a machine is permanently lost, run \`spore remove NODE\`.`];
 }
 
+function* undelivered({ undelivered: count = 0, undelivered_files: files = [], role_notice: notice }) {
+  for (const file of files) yield [["in_progress", "queued"].includes(file.code) ? "warn" : "bad", `A wanted file is ${file.state}`, `\`${file.path}\`, for ${span(file.seconds)}: ${file.why}.`];
+  if (count > files.length) yield ["warn", `${number(count)} files are missing or behind in all`, "See `spore status`."];
+  if (notice) yield ["warn", "Check this node's role", notice];
+}
+
 function* alarms({ status, fleet, alerts = [] }) {
   if (status.shut_out) yield ["bad", "Rejected by the cluster", status.shut_out];
   if (!status.healthy) yield ["bad", "A disk write failed", "No new data is accepted; see the agent's log."];
@@ -111,6 +117,7 @@ function* alarms({ status, fleet, alerts = [] }) {
   for (const [source, why] of Object.entries(status.notices.blind ?? {})) yield ["warn", `Preemption notices from ${source} cannot be read`, why];
   for (const why of status.config_alarms) yield ["bad", "Check the configuration", capital(why)];
   for (const alert of alerts) yield [alert.severity === "error" ? "bad" : "warn", ALERT_TITLES[alert.event] ?? "Alert", capital(alert.message)];
+  yield* undelivered(status);
   if (fleet) yield* away(fleet);
   if (status.draining) yield ["warn", "This machine is drained", `It accepts no replicas. ${status.drain_why}`];
   else if (!status.disk.accepting && !status.excluded) yield ["warn", "This disk accepts no more replicas", `${status.disk.used_percent}% is used, and the cap is ${status.disk.cap_percent}%. It still sends.`];

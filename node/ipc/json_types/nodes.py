@@ -78,6 +78,22 @@ class RunAttention(TypedDict):
     attention: str  # a message: the run is at risk, has stopped saving or went backwards
 
 
+class UndeliveredFile(TypedDict):
+    name: str
+    path: str  # below the root; a directory's ends in `/`
+    state: str  # `missing`, or `behind` if the path has an older version or other content
+    seconds: float  # since this agent noticed the oldest version that the path lacks
+    code: str
+    why: str  # the cause and the remedy
+
+
+class DeliveryStatus(TypedDict):
+    wanted: int  # other nodes' artifacts that a role, a pin or a broadcast puts into this root, as of the last count
+    undelivered: int  # those that have been missing or behind for ten seconds, or do not fit
+    without_space: int  # those that do not fit
+    files: list[UndeliveredFile]  # at most 100 of the undelivered ones
+
+
 class ConfigStatus(TypedDict):
     version: int  # of the published configuration that was installed last; 0 if none
     id: str

@@ -234,6 +234,23 @@ def _databases(found: Examination) -> Iterator[Finding]:
         yield Finding("warning", f"{name} has a lag of {in_time(found.status['lag_seconds'][name])}", advice)
 
 
+def _delivery(found: Examination) -> Iterator[Finding]:
+    if notice := found.status.get("role_notice"):
+        message, _, remedy = notice.partition(": ")
+        yield Finding("warning", message, remedy)
+    delivery = found.status.get("delivery", {})
+    if not delivery.get("wanted"):
+        return
+    for file in delivery["files"][:NAMED_MAX]:
+        cause, _, remedy = file["why"].rpartition("; ")
+        level: Level = "warning" if file["code"] in (Code.IN_PROGRESS, Code.QUEUED) else "problem"
+        yield Finding(level, f"{file['path']} has been {file['state']} for {in_time(file['seconds'])}: {cause}", remedy)
+    if delivery["undelivered"] > NAMED_MAX:
+        yield Finding("warning", f"{delivery['undelivered']} files are missing or behind in all", "see `spore status`")
+    elif not delivery["undelivered"]:
+        yield Finding("ok", f"this node wants {counted(delivery['wanted'], 'file')}, and none is overdue")
+
+
 def _versions(found: Examination) -> Iterator[Finding]:
     if not found.status:
         return
@@ -272,6 +289,7 @@ CHECKS: dict[str, Callable[[Examination], Iterator[Finding]]] = {
     "rate_limits": _rate_limits,
     "runs": _runs,
     "databases": _databases,
+    "delivery": _delivery,
     "versions": _versions,
 }
 

@@ -30,6 +30,7 @@ TROUBLES: list[tuple[dict[str, Any], str]] = [
     ({"members": {"alive": 1, "suspect": 0, "down": 0}}, "no other node"),
     ({"notices": {"coming": [{"why": "aws takes it"}]}}, "about to be terminated: aws takes it"),
     ({"external": [{"host": "nas", "last": {"state": "failed", "left": 0}}]}, "the backup to nas"),
+    ({"delivery": {"undelivered": 2}}, "missing or behind"),
     ({"shut_out": "it was revoked"}, "rejected by the cluster"),
     ({"healthy": False}, "the disk is failing"),
     (FULL, "too full for copies (91.5% used)"),

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from protocol.alerts.lag import DatabaseLag, LagReport
 from protocol.alerts.monitor import Inputs, Monitor
-from protocol.alerts.records import LAGGING, RENEWED, Role, own_report
+from protocol.alerts.records import LAGGING, RENEWED, UNDELIVERED, Role, own_report
 from protocol.alerts.sender import Sender
 from protocol.alerts.values import Event, Notice, Thresholds
 from protocol.errors import NO_REASON
@@ -144,6 +144,14 @@ def test_the_certificate_authority_is_watched_and_no_guest_may_read_or_write_the
     guest = Access("alpha", GuestScope(("*/*",), ("*/*",)), node.bench.fleet)
     assert len(names) == 2
     assert not any(guest.may_read(name) or guest.may_write(name) for name in names)
+
+
+def test_a_reported_missing_file_is_sent_once_and_recovers() -> None:
+    node = Lone()
+    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((UNDELIVERED, "models/{best}.pth"),)))
+    assert node.sends() == [(Event.NOT_DELIVERED, False)]
+    node.bench.done(Declare(0, f"{RENEWED}/alpha", ((UNDELIVERED, ""),)))
+    assert node.sends(60) == [(Event.NOT_DELIVERED, True)]
 
 
 def test_a_reported_lag_is_sent_once_and_recovers() -> None:

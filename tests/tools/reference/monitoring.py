@@ -28,6 +28,8 @@ def _metrics() -> Iterator[tuple[str, str, str]]:
         yield f"`{key.value}`", metrics.GAUGES[key.value], _required_comment("node/agent/metrics.py", key)
     name, meaning = metrics.LAG
     yield f"`{name}{{name}}`", meaning, file.comment(file.definition("LAG"))
+    name, meaning = metrics.UNDELIVERED
+    yield f"`{name}{{name,state,code}}`", meaning, file.comment(file.definition("UNDELIVERED"))
     for key in file.value("RUN_GAUGES").keys:
         yield f"`{key.value}{{run}}`", metrics.RUN_GAUGES[key.value], _required_comment("node/agent/metrics.py", key)
 

@@ -1,0 +1,247 @@
+"""Keeps the list of wanted files that are missing or behind. Runs on the event loop.
+
+New records and known gaps are checked every few seconds. A slow sweep over all wanted names finds everything else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.agent.delivery.causes import download_of, explain
+from node.agent.delivery.expected import PAGE, Expected, candidate_names, expected_of, subject_of
+from node.agent.delivery.on_disk import Found, find
+from node.runtime.polling import next_poll
+from protocol.alerts.values import printable
+from protocol.errors import Code, Reason
+from protocol.fleet import WATCH_KIND
+from protocol.names import PART_KIND, RESERVED_KIND
+from protocol.values import Batch, Hlc
+
+if TYPE_CHECKING:
+    from node.directories.replicas import DirectoryReplicas
+    from node.ipc.json_types.nodes import DeliveryStatus, UndeliveredFile
+    from node.live.replicas import Replicas
+    from node.runtime.context import AgentContext
+
+GRACE_SECONDS = 10.0  # a healthy cluster delivers a commit within this time
+ALERT_SECONDS = 120.0
+DOWNLOAD_ALERT_SECONDS = 3600.0  # a large file, or a new node's backlog, takes long without any fault
+DOWNLOADING = (Code.IN_PROGRESS, Code.QUEUED)
+ALERT_BYTES_MAX = 600  # shares a record's 2,048 bytes of metadata with the lag's text
+POLL_SECONDS = 2.0
+SWEEP_SECONDS_MIN = 30.0
+BUSY_SHARE = 30  # a series of pages takes at most 1/30 of a core
+IDLE_SHARE = 500  # and the sweeps take 1/500 in the long run
+PAGE_SECONDS_MAX = 0.5  # the CPU time of a page includes the agent's other work, which must not stop the checks
+FRESH_SECONDS = 1.0  # `status` reuses a check of this age, and waits this long for a new one
+NAMES_MAX = 10_000  # gaps, and names that await a check: a few megabytes. The sweep counts further gaps.
+LISTED_MAX = 100
+SIGHTINGS_SHARE = 8  # a gap's age is exact to about an eighth, so a busy file's list of sightings stays short
+_WITHOUT_PATH = (f"{RESERVED_KIND}/", f"{WATCH_KIND}/")
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """A wanted file that was missing or behind at its last check. Times are monotonic."""
+
+    name: str
+    path: str
+    found: Found
+    why: Reason
+    sightings: list[tuple[Hlc, float]]  # versions that the file lacks, oldest first, and when a check first saw each
+    checked_at: float
+
+    @property
+    def state(self) -> str:
+        return "behind" if self.found.exists else "missing"
+
+    @property
+    def seconds(self) -> float:
+        return self.checked_at - self.sightings[0][1]
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether users are told. Waiting does not help a file that does not fit."""
+        return self.seconds >= GRACE_SECONDS or self.why.code is Code.DISK_FULL
+
+    def row(self) -> UndeliveredFile:
+        return {
+            "name": self.name,
+            "path": self.path,
+            "state": self.state,
+            "seconds": round(self.seconds, 1),
+            "code": self.why.code,
+            "why": self.why,
+        }
+
+
+class DeliveryMonitor:
+    """Call `start` once the assemblers have loaded their notes."""
+
+    def __init__(self, context: AgentContext, replicas: Replicas, directories: DirectoryReplicas) -> None:
+        self._context = context
+        self._expected_of = partial(expected_of, context, replicas, directories)
+        self.gaps: dict[str, Gap] = {}
+        self._changed: set[str] = set()
+        self._needs_sweep = False  # some names were left out of `gaps` or `_changed`
+        self._wanted = 0  # as of the last sweep
+        self._untracked = 0  # the gaps beyond NAMES_MAX, as of the last sweep
+        self._refresh: asyncio.Task[None] | None = None
+        self._refreshed_at = 0.0
+        self._alert = ("", "")  # the name of a file, and the text about it
+
+    def start(self) -> None:
+        context = self._context
+        context.spawn(context.persist(self._follow_changes), permanent="periodic: check_delivery")
+        context.spawn(context.persist(self._sweep_forever), permanent="periodic: sweep_delivery")
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        node = self._context.node
+        for record in (record for batch in batches for record in batch.rows.records):
+            if len(self._changed) >= NAMES_MAX:
+                self.sweep_soon()
+                return
+            name = subject_of(record.name, node)
+            is_own_file = record.origin == node and record.kind != RESERVED_KIND
+            has_no_path = record.name.startswith(f"{PART_KIND}/") or name.startswith(_WITHOUT_PATH)
+            if not (is_own_file or has_no_path):
+                self._changed.add(name)
+
+    def sweep_soon(self) -> None:
+        """Note that this node may want other files than before, without a call of `on_committed`."""
+        self._needs_sweep = True
+
+    # --- results ---
+
+    def facts(self) -> DeliveryStatus:
+        """Report the last checks. Files that need a user's help come before downloads, and then the oldest first."""
+        overdue = [gap for gap in self.gaps.values() if gap.is_overdue]
+        overdue.sort(key=lambda gap: (gap.why.code in DOWNLOADING, -gap.seconds, gap.name))
+        count = len(overdue) + self._untracked if overdue else 0
+        return {
+            "wanted": max(self._wanted, count),
+            "undelivered": count,
+            "without_space": sum(gap.why.code is Code.DISK_FULL for gap in overdue),
+            "files": [gap.row() for gap in overdue[:LISTED_MAX]],
+        }
+
+    async def fresh_facts(self) -> DeliveryStatus:
+        """Check again for a user who asks, and report. A slow or hung root delays the answer only briefly."""
+        is_running = self._refresh is not None and not self._refresh.done()
+        if not is_running and time.monotonic() - self._refreshed_at >= FRESH_SECONDS:
+            self._refresh = self._context.spawn(self._context.persist(self._check_for_user))
+            await asyncio.wait([self._refresh], timeout=FRESH_SECONDS)
+        return self.facts()
+
+    def _stuck(self) -> list[Gap]:
+        """Return the gaps that call for an alert."""
+        old = (gap for gap in self.gaps.values() if gap.seconds >= ALERT_SECONDS)
+        return [gap for gap in old if gap.why.code not in DOWNLOADING or gap.seconds >= DOWNLOAD_ALERT_SECONDS]
+
+    def alert_text(self) -> str:
+        """Return the text for the senders of alerts, or "". It lasts as long as its gap: a change costs a record."""
+        named = self.gaps.get(self._alert[0])
+        if named is None or not named.is_overdue:
+            self._alert = ("", "")
+            if gap := max(self._stuck(), key=lambda each: each.seconds, default=None):
+                text = f"{gap.path[:200]} has been {gap.state} for over {gap.seconds // 60:.0f} min: {gap.why}"
+                self._alert = (gap.name, printable(text, ALERT_BYTES_MAX))
+        return self._alert[1]
+
+    # --- checking ---
+
+    async def check(self, names: Collection[str]) -> tuple[int, list[Gap]]:
+        """Compare up to a page of names with the root now. Returns how many of them are wanted, and their gaps."""
+        context = self._context
+        wanted = list(filter(None, map(self._expected_of, names)))
+        gaps: list[Gap] | None = []
+        if wanted:
+            gaps = await context.store_monitor.unless_hanging(lambda: self._compare(wanted), None)
+        if gaps is None:
+            why = Reason(Code.STORE_UNAVAILABLE, "the root does not respond; check its mount and its file server")
+            gaps = [self._gap(each, Found(False), why) for each in wanted]
+        for name in names:
+            self.gaps.pop(name, None)
+        room = NAMES_MAX - len(self.gaps)
+        self.gaps.update((gap.name, gap) for gap in gaps[:room])
+        if gaps[room:]:
+            self.sweep_soon()
+        return len(wanted), gaps
+
+    async def _compare(self, wanted: list[Expected]) -> list[Gap]:
+        context = self._context
+        blobstore = context.blobstore
+        seen = await asyncio.to_thread(lambda: [(each, find(blobstore, each)) for each in wanted])
+        late = [(each, found, download_of(context, each)) for each, found in seen if found.hlc < each.record.hlc]
+        if not late:
+            return []
+        causes = await asyncio.to_thread(lambda: [explain(blobstore, *each) for each in late])
+        return [self._gap(each, found, why) for (each, found, _), why in zip(late, causes, strict=True)]
+
+    def _gap(self, expected: Expected, found: Found, why: Reason) -> Gap:
+        """Date a gap by the oldest version that the file still lacks, so a file that keeps up is never overdue."""
+        now = time.monotonic()
+        before = self.gaps.get(expected.name)
+        sightings = [(hlc, at) for hlc, at in before.sightings if hlc > found.hlc] if before else []
+        if not sightings or now - sightings[-1][1] > (now - sightings[0][1]) / SIGHTINGS_SHARE:
+            sightings.append((expected.record.hlc, now))
+        return Gap(expected.name, expected.path, found, why, sightings, now)
+
+    async def _check_for_user(self) -> None:
+        """Check all wanted files if they fit a page, and otherwise the listed ones."""
+        await self.check([row["name"] for row in self.facts()["files"]])
+        names: set[str] = set()
+        async for page in candidate_names(self._context):
+            names |= page
+            if len(names) > PAGE:
+                break
+        else:
+            self._wanted, _ = await self.check(names)
+        self._refreshed_at = time.monotonic()
+
+    async def _follow_changes(self) -> None:
+        while True:
+            await next_poll(POLL_SECONDS)
+            names = list(self._changed.union(self.gaps))
+            self._changed.clear()
+            for first in range(0, len(names), PAGE):
+                began = time.process_time()
+                await self.check(names[first : first + PAGE])
+                await _rest_after(began)
+
+    async def _sweep_forever(self) -> None:
+        while True:
+            self._needs_sweep = False
+            cpu_seconds = await self._sweep()
+            due = time.monotonic() + max(SWEEP_SECONDS_MIN, IDLE_SHARE * cpu_seconds)
+            while time.monotonic() < due:
+                await next_poll(POLL_SECONDS)
+                if self._needs_sweep and len(self.gaps) < NAMES_MAX // 2:
+                    break
+
+    async def _sweep(self) -> float:
+        """Check and count all wanted files. Returns the CPU seconds that this took."""
+        wanted = untracked = 0
+        cpu_seconds = 0.0
+        async for names in candidate_names(self._context):
+            began = time.process_time()
+            count, gaps = await self.check(names)
+            wanted += count
+            untracked += sum(gap.name not in self.gaps for gap in gaps)
+            self._wanted = max(self._wanted, wanted)
+            cpu_seconds += await _rest_after(began)
+        self._wanted = wanted
+        self._untracked = untracked
+        return cpu_seconds
+
+
+async def _rest_after(began: float) -> float:
+    """Pause in proportion to the CPU time that a page has taken since `began`, and return that time."""
+    cpu_seconds = min(PAGE_SECONDS_MAX, time.process_time() - began)
+    await asyncio.sleep(BUSY_SHARE * cpu_seconds)
+    return cpu_seconds
