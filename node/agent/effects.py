@@ -201,7 +201,8 @@ class EffectExecutor:
         """Update the plain files of the databases among these versions, whose content has arrived or was evicted."""
         for record in records:
             if self.replicas is not None and SNAPSHOT_MARK in record.meta:
-                self.replicas.refresh_soon(record.name)
+                for sharer in (record, *self.context.manifest.sharers(record.digest)):  # such as its kept copy
+                    self.replicas.refresh_soon(sharer.name)
 
     async def _uncount(self, effect: f.Unlink) -> None:
         """Subtract deleted replicas from this node's replica byte count; the next recount may be minutes away."""

@@ -166,6 +166,8 @@ class Sweep:
         elif self.retention.retirements.covers(record):
             self.retention.committed(record)
             self._is_page_settled = False
+        elif record.conflict_of:
+            self.retention.committed(record)  # an older release stored it without a path
         self._before = record.name
         hold = hold_of(record)  # `held_copies` retries in each sweep
         self._is_page_settled &= record.kind in KINDS and (hold is None or hold.released or not hold.label)

@@ -164,6 +164,8 @@ class Retention:
         if len(versions) == 1 and not (self._outlived(newest) or self._is_dropped_regardless(newest)):
             if newest.state is State.DELETED:
                 self.deletions.unlink_deleted(newest)
+            elif newest.conflict_of:  # its content may have arrived under the original name
+                self._name_held(newest)
             return True
         conflicting = outranked(self.ctx, versions)
         has_conflict_copies = self.conflict_copies.complete(conflicting, self._lost_among(conflicting))

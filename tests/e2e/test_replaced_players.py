@@ -20,35 +20,40 @@ KINDS = {
     "game": {"roles": ["training"]},
     "record": {"paths": ["records/*"], "namespace": "node", "roles": ["training"]},
 }
-# The bytes of one game. A file of more than `copy_max` has only a stream, and `records/closed.db` is a plain file.
-DATABASES = {"games/small.db": 100, "games/large.db": 300_000, "records/closed.db": 100}
-LOGS = {"records/small.jsonl": 100, "records/large.jsonl": 300_000}
+DATABASES = ("games/first.db", "games/second.db", "records/closed.db")  # the kind of the last one needs no snapshots
+LOGS = ("records/first.jsonl", "records/second.jsonl")
+SMALL, LARGE = 100, 300_000  # the bytes of a game; a changing file of more than `copy_max` has only a stream
 TEMPLATE = """PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS games(id, moves);
     CREATE TABLE IF NOT EXISTS openings AS WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 500)
     SELECT k, printf('the opening that has the number %040d', k) FROM n"""
 
 
+def game_bytes(path: str, life: int) -> int:
+    """Within five lives, a small and a large file each follow a small and a large one."""
+    return LARGE if ("first" in path) == (life % 4 in (1, 2)) else SMALL
+
+
 @contextmanager
-def playing(root: Path, played: list[str]) -> Iterator[None]:
+def playing(root: Path, played: list[str], life: int) -> Iterator[None]:
     """Add a game to each file, and keep the large log open. All databases have the same rows in their largest table."""
-    for path, size in DATABASES.items():
+    for path in DATABASES:
         (root / path).parent.mkdir(exist_ok=True)
         played.append(f"{path}:{len(played)}")
         with closing(sqlite3.connect(root / path, timeout=GENEROUS_SECONDS)) as database, database:
             database.executescript(TEMPLATE)
-            database.execute("INSERT INTO games VALUES (?, ?)", (played[-1], os.urandom(size)))
+            database.execute("INSERT INTO games VALUES (?, ?)", (played[-1], os.urandom(game_bytes(path, life))))
     with ExitStack() as files:
-        for path, size in LOGS.items():
+        for path in LOGS:
             played.append(f"{path}:{len(played)}")
             log = files.enter_context((root / path).open("a"))
-            print(played[-1], os.urandom(size).hex(), file=log, flush=True)
-            if "small" in path:
+            print(played[-1], os.urandom(game_bytes(path, life)).hex(), file=log, flush=True)
+            if game_bytes(path, life) == SMALL:
                 log.close()
         yield
 
 
-def play(fleet: LocalFleet, played: list[str]) -> None:
-    with playing(fleet.nodes["player"].root, played):
+def play(fleet: LocalFleet, played: list[str], life: int = 0) -> None:
+    with playing(fleet.nodes["player"].root, played, life):
         fleet.ask("player", "safe", deadline_seconds=2)
     assert fleet.ask("player", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
 
@@ -67,9 +72,9 @@ def games_in(root: Path) -> list[str]:
 def finds(fleet: LocalFleet, node: str, games: list[str]) -> None:
     root = fleet.nodes[node].root
     with suppress(LocalFleetError):
-        fleet.until(lambda: games_in(root) == sorted(games), f"{node} has every game", 25)
+        fleet.until(lambda: games_in(root) == sorted(games), f"{node} has every game", GENEROUS_SECONDS)
         return
-    assert games_in(root) == sorted(games), sorted(path.name for path in root.glob("peers/**/*.*"))
+    assert games_in(root) == sorted(games), " ".join(path.name for path in root.glob("peers/**/*.*"))
 
 
 def take_image(fleet: LocalFleet) -> None:
@@ -95,13 +100,13 @@ def test_trainers_find_the_games_of_every_machine_that_had_a_name_once(lives: in
                 with stopped(fleet, "a", "b"):
                     fleet.start("player")
                     fleet.ask("player", "safe", deadline_seconds=1)
-                    with playing(fleet.nodes["player"].root, played):
+                    with playing(fleet.nodes["player"].root, played, life):
                         fleet.ask("player", "safe", deadline_seconds=2)
                 fleet.until(fleet.meshed, "the player is connected", GENEROUS_SECONDS)
             else:
                 started(fleet, "player")
-            play(fleet, played)
-            play(fleet, played)
+            play(fleet, played, life)
+            play(fleet, played, life)
         assert not [line for line in lines(fleet, "player") if "snapshot_protected" in line or "Traceback" in line]
         fleet.kill("player")
         finds(fleet, "a", played)

@@ -17,6 +17,14 @@ DELETION_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
+        "keeps a predecessor's half-sent snapshot in place of its last stored one",
+        "protocol/retention/predecessors.py",
+        "        if _is_stored(view, state):",
+        "        if True:",
+        "-x tests/protocol/core/test_predecessors.py -k half_sent",
+    ),
+    Mutant(
+        DELETION,
         "drops database contents that a machine restored from an image never saw",
         "protocol/replication/lineage.py",
         "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
