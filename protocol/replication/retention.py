@@ -307,6 +307,8 @@ class Retention:
                 self.committed(record)
 
         for record in drops:
+            if record.state is State.LIVE and versions[0].state is State.DELETED:  # a copy must not occupy its path
+                self._names |= {copy.name: None for copy in exact_copies_of(self.ctx, record)}
             pending = self.backlog.open.get(record.key)
             # After a restart only the conflict copy may be pending. A restored machine may lack the data.
             here = pending is not None or self.backlog.has_pending(record.digest) or self.ctx.holds(record.digest)

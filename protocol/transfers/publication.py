@@ -14,6 +14,7 @@ from protocol.context import Context
 from protocol.effects import Answer, CheckHeld, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
+from protocol.names import publishable
 from protocol.replication.deletion import Deletions
 from protocol.replication.policy import Policy, is_snapshot
 from protocol.replication.removals import names_removed
@@ -117,6 +118,21 @@ class Publications:
         places = tuple(self.ctx.places(record.digest))  # includes uncommitted places
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
+        elif left := self._left_by_original(record):
+            self.forget(left, lambda: self.deletions.unlink_spare(left))
+
+    def _left_by_original(self, copy: Record) -> tuple[Place, ...]:
+        """Return the replica of a deleted version once its conflict copy has a file. A stream may need that path."""
+        if not copy.conflict_of or self.ctx.is_naming(copy):
+            return ()
+        original = replace(copy, name=copy.conflict_of, meta=())
+        places = {place.path: place for place in self.ctx.places(copy.digest) if place.published}
+        is_valid = publishable(original.name, original.origin, per_node=True)
+        if not (is_valid and self.ctx.deleted(original) and self.policy.wished_path(copy) in places):
+            return ()
+        sharers = (sharer for sharer in self.ctx.catalog.sharers(copy.digest) if not self.ctx.deleted(sharer))
+        path = self.policy.plain_path(original)
+        return (places[path],) if path in places and path not in map(self.policy.wished_path, sharers) else ()
 
     def copy_if_borrowed(self, record: Record) -> bool:
         """Copy a part that we have taken over to a file of our own, so that we can acknowledge it afterwards.
