@@ -192,7 +192,7 @@ class Replicas(Assembler):
         if state.path is not None or state.obstacle:
             return False
         sources = self._sources(self._context.core.streams.snapshots(kept), self._live_versions(kept))
-        if self._newest_held(sources) is None or not self._possible_paths(sources[0]):
+        if self._newest_held(sources) is None or not self.possible_paths(sources[0]):
             return False
         self.refresh_soon(kept)
         return True
