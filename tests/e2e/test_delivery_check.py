@@ -66,6 +66,9 @@ def test_a_trainer_is_told_which_files_it_lacks_and_why() -> None:
         written(fleet, "a", "models/large.pth", os.urandom(4_000_000))
         holds(fleet, "b", "models/merged.pth", b"models/merged.pth")
         (root / "models/merged.pth").unlink()
+        holds(fleet, "b", "models/fine.pth", b"models/fine.pth")
+        (root / "models/linked.pth").symlink_to("fine.pth")
+        written(fleet, "a", "models/linked.pth", b"models/fine.pth")
         fleet.until(lambda: fleet.where("b", "npz/training/pinned.npz"), "the training set is known")
         fleet.spore("b", "pin", "npz/training/pinned.npz")
         lacking = {
@@ -74,7 +77,7 @@ def test_a_trainer_is_told_which_files_it_lacks_and_why() -> None:
             "training/pinned.npz": ("missing", "unsupported_file"),
         }
         reports(fleet, "b", lacking)
-        wants(fleet, "b", 4)
+        wants(fleet, "b", 5)
 
         status = fleet.spore("b", "status").stdout
         doctor = fleet.spore("b", "doctor", check=False)

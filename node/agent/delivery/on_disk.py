@@ -50,10 +50,14 @@ def _assembled(blobstore: BlobStore, expected: Expected) -> Found | None:
 
 
 def _file(blobstore: BlobStore, expected: Expected, status: os.stat_result) -> Found:
-    place = blobstore.trees.places.at(expected.path)
+    root = blobstore.store.root
+    path = expected.path
+    if os.path.islink(root / path):
+        path = os.path.relpath(os.path.realpath(root / path), os.path.realpath(root))
+    place = blobstore.trees.places.at(path) if path.isprintable() or path == expected.path else None
     if place and place.digest != NO_DIGEST and (place.size, place.mtime_ns) == (status.st_size, status.st_mtime_ns):
-        return Found(True, _newest_with(expected, place.digest), place.published)
-    # The manifest does not describe a link's target, a restored file, or a new file of a shared-root peer.
+        return Found(True, _newest_with(expected, place.digest), place.published and path == expected.path)
+    # The manifest does not describe a restored file, or a new file of a shared-root peer.
     claims = Claims(blobstore.store, blobstore.trees.files)
     state = (expected.path, status.st_size, status.st_mtime_ns)
     for version in expected.versions:

@@ -127,6 +127,12 @@ class StatusHandler:
             "runs": await self._runs(),
             "config": agent.enrollment.configuration.facts(),
         }
+        await self._add_optional(facts, cluster, brief)
+        return facts
+
+    async def _add_optional(self, facts: r.Status, cluster: bool, brief: bool) -> None:
+        agent = self.agent
+        bounded = agent.store_monitor.unless_hanging
         if not brief and (conflicts := await bounded(self.conflict.conflict_status, None)):
             facts["set_apart"], facts["behind"] = conflicts["set_apart"], conflicts["behind"]
         if (watcher := agent.ingestor.watcher) is not None:
@@ -134,8 +140,7 @@ class StatusHandler:
         if cluster:
             facts["cluster_members"] = await self.peers()
             summary = members_summary(self.policy.candidates())
-            facts["cluster_totals"] = cast("ClusterTotals", {**summary, "repair_waiting": waiting})
-        return facts
+            facts["cluster_totals"] = cast("ClusterTotals", {**summary, "repair_waiting": facts["repair"]["waiting"]})
 
     def _watcher_facts(self, watcher: Watcher) -> dict[str, int | bool]:
         ingestor = self.agent.ingestor

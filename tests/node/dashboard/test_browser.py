@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from node.demo import trainer
-from node.demo.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, plain, running, started, stopped, written
 from tests.support.browser import Browser, Tab, browser, chromium
 from tests.support.buckets import s3_store
@@ -292,3 +292,12 @@ def test_a_lone_home_shows_its_only_copy_and_no_waiting_transfer(chrome: Browser
             tab.says("#watches", "0 remote")
             tab.says("#moving", "No transfers are active")
             assert (tab.text("#alarms"), "at risk" in tab.text("#fleet"), tab.faults()) == ("", False, [])
+
+
+def test_names_a_wanted_file_that_does_not_fit(chrome: Browser) -> None:
+    env = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    with running({"a": {}, "b": {"max_bytes": "3 MB"}}, env=env, min_copies=1) as fleet:
+        written(fleet, "a", "models/large.pth", b"large" * 1_000_000)
+        with chrome.tab(fleet.ask("b", "page")["url"]) as tab:
+            tab.says("#alarms", "models/large.pth")
+            assert tab.faults() == []
