@@ -147,6 +147,10 @@ def test_recreated_links_publish_no_older_model(fleet: LocalFleet) -> None:
         assert newest(fleet, node, name) == plain(second)
     third = promoted(fleet, "b", "open/second.pth")
     holds(fleet, "c", f"peers/{name}", third)
+    holds(fleet, "c", "open/first.pth", first)
+    assert path in fleet.ask("c", "status")["behind"]["paths"]
+    linked(fleet, "c", path, "second.pth")
+    assert path not in fleet.ask("c", "status")["behind"]["paths"]
     linked(fleet, "c", "open/current.pth", f"../peers/{name}")
     assert not newest(fleet, "c", "open/open/current.pth")
     fleet.spore("c", "safe")

@@ -77,7 +77,10 @@ class ConflictHandler:
         """Whether a file below `peers/` is the newest version of its name, and its normal path has other content."""
         name = place.path.removeprefix(f"{PEERS_FOLDER}/")
         known = self.agent.manifest.thread_catalog
-        newest, shown = next(iter(known.versions(name)), None), known.place(name.partition("/")[2])
+        newest = next(iter(known.versions(name)), None)
+        root = os.path.realpath(self.agent.store.root)
+        target = os.path.realpath(os.path.join(root, name.partition("/")[2]))  # the path may be the user's symlink
+        shown = known.place(os.path.relpath(target, root))
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
     async def here(self, name: str) -> r.Here:

@@ -8,8 +8,8 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import Host, Kind
-from protocol.replication.withholding import CUT_MARK
-from protocol.values import LINK_MARK, State
+from protocol.replication.withholding import CUT_MARK, WITHHELD_MARK
+from protocol.values import CONFLICT_OF, LINK_MARK, State
 from tests.support.cores import NOW, Bench, fleet, holding, only, place, record
 
 NAME, PATH = "model/models/best.pth", "models/best.pth"
@@ -62,3 +62,18 @@ def test_a_link_to_a_model_from_before_all_kept_versions_publishes_nothing(age_s
     link = place(PATH, 5, mtime_s=NOW // 1000 - age_seconds).left_alone()
     alpha.done(replace(alpha.put(NAME, 5, meta=(LINK_MARK,)), place=link))
     assert alpha.catalog.versions(NAME)[0].origin == origin
+
+
+def test_a_model_gets_its_file_if_its_content_arrives_under_the_name_of_a_link() -> None:
+    alpha = ready()
+    link, target = record(NAME, 5, meta=(LINK_MARK,)), record("model/models/v1.pth", 5)
+    alpha.told("beta", link, target)
+    published = only(alpha.holds_from("beta", link), f.Publish)
+    assert "models/v1.pth" in [item.path for publish in published for item in publish.items]
+
+
+def test_a_withheld_file_of_a_per_node_kind_gets_no_path() -> None:
+    name = "model/beta/models/best.pth"
+    copy = record(f"{name}~beta~incomplete", 5, meta=(CUT_MARK, (CONFLICT_OF, name), WITHHELD_MARK))
+    (publish,) = only(ready(namespace="node").arrives("beta", copy), f.Publish)
+    assert publish.items[0].path is None
