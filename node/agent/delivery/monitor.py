@@ -34,6 +34,7 @@ DOWNLOAD_ALERT_SECONDS = 3600.0  # a large file, or a new node's backlog, takes 
 DOWNLOADING = (Code.IN_PROGRESS, Code.QUEUED)
 ALERT_BYTES_MAX = 600  # shares a record's 2,048 bytes of metadata with the lag's text
 POLL_SECONDS = 2.0
+RECHECK_SECONDS_MAX = 30.0
 SWEEP_SECONDS_MIN = 30.0
 BUSY_SHARE = 30  # a series of pages takes at most 1/30 of a core
 IDLE_SHARE = 500  # and the sweeps take 1/500 in the long run
@@ -68,6 +69,10 @@ class Gap:
     def is_overdue(self) -> bool:
         """Whether users are told. Waiting does not help a file that does not fit."""
         return self.seconds >= GRACE_SECONDS or self.why.code is Code.DISK_FULL
+
+    def is_check_due(self, now: float) -> bool:
+        """Whether to check again. A lasting gap is checked less often, or a full node would never be idle."""
+        return now - self.checked_at >= min(RECHECK_SECONDS_MAX, (self.seconds - GRACE_SECONDS) / 2)
 
     def row(self) -> UndeliveredFile:
         return {
@@ -207,7 +212,9 @@ class DeliveryMonitor:
     async def _follow_changes(self) -> None:
         while True:
             await next_poll(POLL_SECONDS)
-            names = list(self._changed.union(self.gaps))
+            now = time.monotonic()
+            due = (gap.name for gap in self.gaps.values() if gap.is_check_due(now))
+            names = list(self._changed.union(due))
             self._changed.clear()
             for first in range(0, len(names), PAGE):
                 began = time.process_time()
