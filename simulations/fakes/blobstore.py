@@ -55,6 +55,7 @@ class SimBlobStore:
         self.on_trouble: Callable[[str], None] = lambda point: None
         self.on_replace: Callable[[str, SimFile, Record], None] = lambda path, there, record: None
         self.recorded: Callable[[str, int], bool] = lambda path, inode: False  # by a shared-root peer
+        self.is_for_replicas: Callable[[str], bool] = lambda path: path.startswith(f"{PEERS_FOLDER}/")
         self.on_full: Callable[[], None] = lambda: None
         self.seconds: Callable[[], float] = lambda: 0.0
         self.accepting = True
@@ -238,7 +239,7 @@ class SimBlobStore:
 
     def _may_replace(self, path: str, there: SimFile, item: Publication) -> bool:
         """Whether a replica may overwrite this file: spore wrote it, or it has the content expected there."""
-        if path.startswith(PEERS_FOLDER + "/") or (self.recorded(path, there.inode) and not there.users):
+        if self.is_for_replicas(path) or (self.recorded(path, there.inode) and not there.users):
             return True
         recent, known = self._remembered.get(path), self.place_at(path)
         made = recent is not None and self.store.is_intact(recent)

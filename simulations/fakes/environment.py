@@ -33,6 +33,7 @@ class Environment:
     optimizations: OptimizationRules = field(init=False)
     chunks: dict[Digest, Chunks] = field(default_factory=dict)  # the content that has miniature chunks
     folders: bool = False  # the workload has directory artifacts or streams, so nodes declare their support
+    replica_folders: tuple[str, ...] = ()  # every `replicas` directory so far; an agent saves them in its manifest
     has_bucket: bool = False
     heads: Callable[[NodeId], list[Record]] = lambda node: []  # the newest snapshots of a node's own streams
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables

@@ -130,6 +130,7 @@ class SimNode:
         blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is CURRENT:
             blobstore.on_replace = lambda path, there, record: env.oracle.replacing(name, path, there, record)
+            blobstore.is_for_replicas = lambda path: self.core.ctx.fleet.is_for_replicas(path)  # noqa: PLW0108
         blobstore.recorded = lambda path, inode: (path, inode) in self.watcher.claims.recorded
         return blobstore
 

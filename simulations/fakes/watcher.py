@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
-from protocol.events import Put, RootKnown, Withdrawn
+from protocol.events import Put, ReplicaFoldersKnown, RootKnown, Withdrawn
 from protocol.fleet import Kind, is_reserved
 from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of
 from protocol.replication.withholding import CUT_MARK
@@ -111,6 +111,8 @@ class SimWatcher:
         if not self.root_known and not any(self._waits(path, inode) for path, inode in self.old):
             self.root_known = True
             self.node.handle(RootKnown())
+            if folders := self.node.env.replica_folders:
+                self.node.handle(ReplicaFoldersKnown(folders))
 
     def _waits(self, path: str, inode: int) -> bool:
         file = self.node.store.files.get(path)

@@ -46,6 +46,8 @@ class Operators:
     def schedule(self) -> None:
         for _ in range(self.options.commands):
             self.env.schedule.after(self.random.randint(2_000, self.options.busy_ms), self._command)
+        for _ in range(self.options.replica_moves):
+            self.env.schedule.after(self.random.randint(2_000, self.options.busy_ms), self._move_replicas)
 
     def _command(self) -> None:
         commands: tuple[tuple[Callable[[SimNode], None], int], ...] = (
@@ -202,6 +204,17 @@ class Operators:
         copies = self.oracle.fleet.routing.min_copies + 1 if self.random.random() < 0.5 else fleet.routing.min_copies
         self.env.fleet = replace(fleet, hosts=hosts, routing=replace(fleet.routing, min_copies=copies))
         node.count_hit("hosts_file_edited")
+        self._roll_out()
+
+    def _move_replicas(self) -> None:
+        """Add, change or remove the games' `replicas` directory."""
+        folder = self.random.choice(("games/synced", "imported", None))
+        kinds = tuple(replace(kind, replicas=folder) if kind.name == "game" else kind for kind in self.env.fleet.kinds)
+        self.env.fleet = replace(self.env.fleet, kinds=kinds)
+        self.env.replica_folders += self.env.fleet.replica_folders
+        self._roll_out()
+
+    def _roll_out(self) -> None:
         for _, each in sorted(self.nodes.items()):
             each.later(self.random.randint(0, ROLLOUT_MS_MAX), self._reload, each)
 

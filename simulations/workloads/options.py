@@ -24,6 +24,7 @@ class Options:
     heal_ms_max: int = 400_000  # the liveness phase: the cluster must converge within this time
     operations: int = 40  # user operations, spread over the safety phase
     commands: int = 0  # operator commands, spread over the safety phase (see operators.py)
+    replica_moves: int = 0  # changes of the games' `replicas` directory, spread likewise
     bucket: bool = False  # every node uploads what it accepts to one bucket
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
     trainers: int = 0  # trainers that save checkpoint directories

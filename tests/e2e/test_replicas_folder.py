@@ -3,6 +3,8 @@
 import os
 import shutil
 import signal
+import sqlite3
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -18,7 +20,7 @@ LOG, RUN, SET = "data/games/one.jsonl", "data/games/run", "data/games/set"
 
 
 def sections(replicas):
-    kind = {"paths": ["data/games/**/*.jsonl"], "namespace": "node", "strategy": "broadcast"}
+    kind = {"paths": ["data/games/**/*.jsonl", "data/games/**/*.db"], "namespace": "node", "strategy": "broadcast"}
     return {"kinds": {"log": kind | ({"replicas": replicas} if replicas else {})}}
 
 
@@ -114,6 +116,40 @@ def test_replicas_follow_the_setting_and_are_never_ingested(tmp_path):
 
         written(fleet, "b", f"{SYNCED}/mine.jsonl", b"mine\n")
         holds(fleet, "a", f"peers/b/{SYNCED}/mine.jsonl", b"mine\n")
+
+
+def query(path: Path, sql: str):
+    with suppress(sqlite3.OperationalError), closing(sqlite3.connect(f"file:{path}?mode=rw", uri=True)) as reader:
+        reader.execute("PRAGMA journal_mode=WAL")
+        return reader.execute(sql).fetchall()
+    return None
+
+
+@pytest.mark.parametrize("size_bytes", [100, pytest.param(10 << 20, marks=pytest.mark.soak)])
+def test_a_glob_of_the_root_finds_a_live_database_once(size_bytes):
+    with two_nodes(None) as fleet:
+        root = fleet.nodes["b"].root
+        original = written(fleet, "a", "data/games/live.db", b"")
+        with closing(sqlite3.connect(original, isolation_level=None)) as writer:
+            writer.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(moves)")
+            writer.execute("INSERT INTO games VALUES (randomblob(?))", [size_bytes])
+
+            def delivered(folder):
+                replica = root / folder / "a/data/games/live.db"
+                tables = "SELECT name FROM sqlite_master"
+                fleet.until(lambda: query(replica, tables) == [("games",)], f"{replica} is current", GENEROUS_SECONDS)
+                fleet.until(lambda: list(root.rglob("*.db")) == [replica], "it is the only one", GENEROUS_SECONDS)
+                return replica
+
+            delivered("peers")
+            configure(fleet, SYNCED)
+            assert query(delivered(SYNCED), "CREATE TABLE migrated(x)") == []
+            delivered(SYNCED)
+            assert list(root.rglob("live.db~"))
+            fleet.spore("b", "safe")
+            configure(fleet, None)
+            delivered("peers")
+        assert list(fleet.nodes["a"].root.rglob("*.db")) == [original]
 
 
 @pytest.mark.soak

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from protocol.effects import Answer
-from protocol.events import Event, GuestUp, PutsAhead, ScopeChanged, VolumeMeasured
+from protocol.events import Event, GuestUp, PutsAhead, ReplicaFoldersKnown, ScopeChanged, VolumeMeasured
 from simulations import run
 from simulations.checks.oracle import Request
 from simulations.scenarios import Case, build, build_case
@@ -31,6 +31,7 @@ def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
     """The events of streams need that scenario. Real agents cover guests, and the hint that prefetches rows."""
     elsewhere = {GuestUp, ScopeChanged, PutsAhead, VolumeMeasured}  # test_simulator_sizes.py covers the last
+    elsewhere.add(ReplicaFoldersKnown)  # see test_simulator_replicas.py
     absent = set(get_args(Event)) - elsewhere - {event for world in worlds for event in world.env.events}
     for seed in SEEDS:
         if absent:
