@@ -10,7 +10,6 @@ import re
 import unicodedata
 from functools import lru_cache
 from hashlib import blake2b
-from posixpath import splitext
 
 from protocol.errors import Code, SporeError
 
@@ -221,7 +220,8 @@ def plain_name(name: str, conflict_of: str) -> str:
     original = kept[1] if kept else conflict_of
     if not original or not whole.startswith(f"{original}~"):
         return whole
-    stem, extension = splitext(original)
+    stem = re.sub(r"(?<!/)\.[^./]+\Z", "", original)
+    extension = original.removeprefix(stem)
     return f"{stem}{whole.removeprefix(original)}{extension}"
 
 

@@ -15,12 +15,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from node.agent.verifier.root import BYPRODUCTS, is_origin
+from node.ingest.scan import State, examine
 from protocol.effects import Report
-from protocol.names import FOLDER_KIND, INDEX_KIND, NODE_PATTERN, SQLITE_SIDECARS, is_folder_path
+from protocol.names import is_folder_path
 from protocol.values import Place
+from storage.blobstore.leases import OpenState
 from storage.blobstore.revalidation import Confidence
 from storage.blobstore.safe_paths import same_file, signature_of
 from storage.errors import StoreError
+from storage.portable.walk import files_below, remove_empty_folders
 
 if TYPE_CHECKING:
     from node.directories.replicas import DirectoryReplicas
@@ -81,6 +85,9 @@ class ReplicaFolders:
             place = self._blobstore.place_at(path)
             if context.ingestor.live.is_replica(path) or (place is not None and not place.published):
                 return False
+            state = examine(str(context.store.root), path)
+            if isinstance(state, State) and state.database and state.writer is OpenState.PRESENT:
+                return False  # SQLite would fail the program's next write; a later sweep tries again
             if place is not None:  # its hard link may still have the recorded content
                 self._blobstore.revalidator.withdraw_if_present(place, f"{path} was changed")
             self._blobstore.set_aside(path)
@@ -101,16 +108,9 @@ class ReplicaFolders:
         context = self._context
         is_drained = context.store.present(context.file_layer)
         for top in (context.store.root / folder).glob("*"):
-            if is_origin(context, top.name):
-                for below, _, names in os.walk(top, topdown=False):
-                    is_drained &= all(name.endswith(SQLITE_SIDECARS) for name in names)
-                    with suppress(OSError):
-                        os.rmdir(below)
+            if top.is_dir() and not top.is_symlink() and is_origin(context, top.name):
+                is_drained &= all(path.endswith(BYPRODUCTS) for path in files_below(top))
+                with suppress(OSError):
+                    remove_empty_folders(top)
+                    top.rmdir()
         return is_drained
-
-
-def is_origin(context: AgentContext, node: str) -> bool:
-    """Whether a directory is named after a node that has artifacts of a per-node kind. Runs in a thread."""
-    kinds = [kind.name for kind in context.fleet.kinds if kind.namespace == "node"]
-    prefixes = (f"{form}{kind}/{node}" for kind in kinds for form in ("", f"{FOLDER_KIND}/", f"{INDEX_KIND}/"))
-    return bool(NODE_PATTERN.fullmatch(node)) and any(context.manifest.thread_catalog.below(p, 1) for p in prefixes)

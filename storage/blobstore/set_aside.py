@@ -16,7 +16,7 @@ from storage.blobstore.trash import Trash, disk_bytes_of
 from storage.blobstore.trees import Trees
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
-from storage.portable.walk import make_deletable
+from storage.portable.walk import files_below, make_deletable
 
 
 def move_to_trash(trees: Trees, trash: Trash, space: DiskSpace, relpath: str) -> Path | None:
@@ -59,9 +59,8 @@ def _move_all(files: FileLayer, paths: list[Path], target: Path) -> None:
 def _hide_from_globs(top: Path) -> None:
     """Rename `a.db` to `a.db~` and `a.db-wal` to `a.db~-wal`, so that SQLite still opens them together."""
     make_deletable(top)
-    for folder, _, names in os.walk(top):
-        for name in names:
-            stem = name.rpartition("-")[0] if name.endswith(SQLITE_SIDECARS) else name
-            hidden = f"{folder}/{stem}~{name.removeprefix(stem)}"
-            if len(os.fsencode(name)) < PART_BYTES_MAX and not os.path.lexists(hidden):
-                os.rename(f"{folder}/{name}", hidden)
+    for path in list(files_below(top)):
+        stem = path.rpartition("-")[0] if path.endswith(SQLITE_SIDECARS) else path
+        hidden = top / f"{stem}~{path.removeprefix(stem)}"
+        if len(os.fsencode(hidden.name)) <= PART_BYTES_MAX and not os.path.lexists(hidden):
+            (top / path).rename(hidden)

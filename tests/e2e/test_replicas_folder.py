@@ -144,6 +144,7 @@ def test_a_glob_of_the_root_finds_a_live_database_once(size_bytes):
             delivered("peers")
             configure(fleet, SYNCED)
             assert query(delivered(SYNCED), "CREATE TABLE migrated(x)") == []
+            logged(fleet, "b", "replica_set_aside")
             delivered(SYNCED)
             assert list(root.rglob("live.db~"))
             fleet.spore("b", "safe")

@@ -65,9 +65,9 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
         "publishes another node's hidden file under its original name",
-        "protocol/replication/policy.py",
-        "        others = record.origin != self.ctx.node and is_hidden(wished)",
-        "        others = False",
+        "protocol/fleet.py",
+        "        is_allowed = origin == node or not is_hidden(path)",
+        "        is_allowed = True",
         "-x tests/protocol/core/test_own_files.py",
     ),
     Mutant(

@@ -8,10 +8,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from node.agent.replica_folders import is_origin
 from node.ingest.sqlite.snapshot import close_between_copies
 from protocol.clock import stamp_ms
-from protocol.names import OWN_FOLDER, PEERS_FOLDER, PRIVATE_FOLDERS, PRIVATE_NAME
+from protocol.names import (
+    FOLDER_KIND,
+    INDEX_KIND,
+    NODE_PATTERN,
+    OWN_FOLDER,
+    PEERS_FOLDER,
+    PRIVATE_FOLDERS,
+    PRIVATE_NAME,
+)
 from protocol.values import NO_DIGEST, Place
 from storage.blobstore.file_io import hash_file
 from storage.blobstore.mappings import COARSE_TICK_NS, tick_of
@@ -65,6 +72,13 @@ def _unknown_among_replicas(context: AgentContext, folder: str) -> Iterator[str]
             continue
         if not (context.store.shared and is_origin(context, path.removeprefix(folder).partition("/")[0])):
             yield path
+
+
+def is_origin(context: AgentContext, node: str) -> bool:
+    """Whether a directory is named after a node that has artifacts of a per-node kind. Runs in a thread."""
+    kinds = [kind.name for kind in context.fleet.kinds if kind.namespace == "node"]
+    prefixes = (f"{form}{kind}/{node}" for kind in kinds for form in ("", f"{FOLDER_KIND}/", f"{INDEX_KIND}/"))
+    return bool(NODE_PATTERN.fullmatch(node)) and any(context.manifest.thread_catalog.below(p, 1) for p in prefixes)
 
 
 def rewritten_files(context: AgentContext, compared: set[Place]) -> list[str]:
