@@ -41,6 +41,8 @@ from protocol.maintenance.own_parts import OwnParts
 from protocol.maintenance.shared_root import SharedRootPeers
 from protocol.maintenance.snapshot_apply import SnapshotApplier
 from protocol.maintenance.sweep import Sweep
+from protocol.maintenance.temporary_names import TemporaryNames
+from protocol.maintenance.temporary_replicas import TemporaryReplicas
 from protocol.replication import cleanups
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.control_records import ControlRecords
@@ -118,7 +120,7 @@ class NodeCore:
             ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
         self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
-        self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._enqueue_again)
+        self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._on_accepted)
         self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
         self.adoption = Adoption(
             ctx, self.members, self.backlog, self.acceptance, self.publications, self._enqueue_again
@@ -130,6 +132,8 @@ class NodeCore:
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
+        self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
+        self.temporary_replicas = TemporaryReplicas(self.publications)
         self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
         self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions, self.deleted_replicas)
         keeping = OwnParts(self.streams, self.eviction).keeping
@@ -201,6 +205,8 @@ class NodeCore:
             e.Withdrawn: self._on_withdrawn,
             e.ReplicaDeleted: lambda event: self.deleted_replicas.note(event.name, event.hlc),
             e.ReplicaFoldersKnown: lambda event: self.sweep.relocation.add_folders(event.folders),
+            e.Renamed: self.temporary_names.on_renamed,
+            e.RowsContained: self.temporary_names.on_rows_contained,
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
             e.BackupLost: self.backlog.backups.on_lost,
@@ -362,6 +368,8 @@ class NodeCore:
         self.sync_requests.tick()
         self.swarms.tick()
         self.predecessors.tick(self.anti_entropy.is_receiving_backlog())
+        self.temporary_names.tick()
+        self.temporary_replicas.tick()
         self.retention.tick()
         self.deletions.tick()
         self.rotation.tick()
@@ -421,6 +429,7 @@ class NodeCore:
             if set_back := self.acceptance.lineages.on_record(record):
                 self.acceptance.declare(set_back)
             self.deleted_replicas.on_record(record)
+            self.temporary_replicas.on_record(record)
             if record.kind == RESERVED_KIND:
                 self._note_declaration(record)
         concerned = [h for h in rows.holdings if self.backlog.awaits(h.digest) or self.swarms.awaits(h.digest)]
@@ -532,6 +541,10 @@ class NodeCore:
             self.sweep.settled.forget()  # the sweep fetches the parts of a pinned stream
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
+
+    def _on_accepted(self, record: Record, kept: bool) -> None:
+        self.temporary_names.on_accepted(record)
+        self._enqueue_again(record, kept)
 
     def _enqueue_again(self, record: Record, kept: bool) -> None:
         """Enqueue a version that was just accepted, or that was found unreleased in the WAL at startup."""
@@ -719,6 +732,7 @@ class NodeCore:
                 self.predecessors.on_swept(record)
                 held_copies.copy_linked(self.streams, self.publications, record)
                 self.deleted_replicas.on_swept(record)
+                self.temporary_replicas.on_record(record)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
         self.walks.on_scanned(event)

@@ -293,6 +293,18 @@ class CheckHeld:
 
 
 @dataclass(frozen=True, slots=True)
+class CompareRows:
+    """Check whether the database `later` has every row of all `earlier` ones, and if so post `RowsContained`.
+
+    Each database is a whole version, or a snapshot's parts followed by its index.
+    """
+
+    name: str
+    earlier: tuple[tuple[Record, ...], ...]
+    later: tuple[Record, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Mark:
     """Write a marker file into our store, so that peers can detect that they share the same file system."""
 
@@ -412,6 +424,7 @@ Effect = (
     | Unlink
     | CheckHeld
     | ReadAgain
+    | CompareRows
     | Mark
     | LookForMark
     | ClaimFiles

@@ -352,6 +352,22 @@ class ReplicaDeleted:
 
 
 @dataclass(frozen=True, slots=True)
+class Renamed:
+    """The watcher saw the file of `name` move to the path of `final`. With "", a file has the old path again."""
+
+    name: str
+    final: str
+
+
+@dataclass(frozen=True, slots=True)
+class RowsContained:
+    """Answers `CompareRows`: the later database has every row of the versions and indexes with these digests."""
+
+    name: str
+    digests: tuple[Digest, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class HeldChecked:
     """The result of checking our copies: `held` lists the digests whose files are unchanged."""
 
@@ -557,6 +573,8 @@ Event = (
     | Published
     | Withdrawn
     | ReplicaDeleted
+    | Renamed
+    | RowsContained
     | HeldChecked
     | MarkSeen
     | Indexed

@@ -33,6 +33,7 @@ SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
 SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see replication/rotation.py)
 STREAMED_MARK = ("streamed", 1)  # beside `SPACE_MARK`: the writer's stream has replaced its whole versions
+RENAMED_MARK = ("renamed", 1)  # beside both, which older releases know: see maintenance/temporary_names.py
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
 FAILED_STORE = (0, 1)  # a member's capacity and use if its store failed; older releases forward this unchanged

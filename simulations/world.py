@@ -35,6 +35,7 @@ from simulations.inspection.final import Verdict
 from simulations.inspection.invariants import Inspection
 from simulations.workloads.alerts import Alerts
 from simulations.workloads.broadcast import Broadcast
+from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.clients import Clients
 from simulations.workloads.faults import Faults
 from simulations.workloads.jobs import Jobs
@@ -112,6 +113,7 @@ class World:
         users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
         self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
+        self.cleanups = Cleanups(self.clients) if isinstance(self.clients, Clients) and options.cleanups else None
         self.writers = StreamWriters(self.env, self.nodes, options, seed)
         self.jobs = Jobs(self.env, self.nodes, options, seed)
         self.runs = Runs(self.env, everybody, options, seed)
@@ -201,6 +203,8 @@ class World:
         if self.trainers is not None:
             self.trainers.schedule()
             Savers(self.trainers.clients).schedule()
+        if self.cleanups is not None:
+            self.cleanups.schedule()
         self.writers.schedule()
         self.jobs.schedule()
         self.runs.schedule()
@@ -288,5 +292,6 @@ class World:
         problems = self.verdict.unconverged() or self.inspection.membership(living)
         problems = problems or [f"{node.name} is catching up for a command" for node in living if _is_catching_up(node)]
         problems = problems or (self.trainers.unconverged() if self.trainers else [])
+        problems = problems or (self.cleanups.unconverged(living) if self.cleanups else [])
         problems = problems or self.writers.unconverged(living) or self.jobs.unconverged(living)
         return problems or self.runs.unconverged(living)

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 from node.agent import shared_root
 from node.agent.snapshot_sync import SnapshotSyncDriver
 from node.agent.verifier.holding import check_held
+from node.live.renamed import compare_rows
 from node.live.replicas import Replicas
 from protocol import effects as f
 from protocol import events as e
@@ -56,6 +57,7 @@ class EffectExecutor:
         self._recording: set[asyncio.Task[None]] = set()  # each writes retired snapshots to the trash
         self._unlinks: deque[f.Unlink] = deque()  # of retired parts; each has a task that has not begun
         self._streaming: set[NodeId] = set()
+        self._comparing = asyncio.Lock()
         self._lookup_thread = ThreadPoolExecutor(1, thread_name_prefix="retiring")  # the others may hang on the root
         self._pages_waiting = 0
         self._rest_seconds = 0.0  # before the next page of a scan
@@ -115,6 +117,8 @@ class EffectExecutor:
                 shared_root.perform(self.context, effect)
             case f.CheckHeld():
                 self.context.spawn(check_held(self.context, effect))
+            case f.CompareRows():
+                self.context.spawn(compare_rows(self.context, effect, self._comparing))
             case f.ReadAgain():
                 self.context.spawn(self._read_again(effect.digest))
             case f.StreamRows():

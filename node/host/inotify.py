@@ -35,6 +35,7 @@ IN_ISDIR = 0x40000000
 IN_ONESHOT = 0x80000000
 
 FOLDER_ONLY = IN_ONLYDIR | IN_DONT_FOLLOW  # refuse to watch a file or a symlink that has replaced a directory
+COOKIE_SHIFT = 32  # above the kernel's bits, the masks of both events of a rename have the same number
 READ_BYTES = 16 << 10  # about 400 events; one with the longest name has 272 bytes
 
 Event = tuple[int, int, str]  # watch descriptor (-1 for an overflow), mask, and name ("" for the watched path itself)
@@ -85,11 +86,11 @@ def _decode(buffer: bytes) -> list[Event]:
     events = []
     offset = 0
     while offset < len(buffer):
-        watch, mask, _, name_bytes = _HEADER.unpack_from(buffer, offset)
+        watch, mask, cookie, name_bytes = _HEADER.unpack_from(buffer, offset)
         name_offset = offset + _HEADER.size
         offset = name_offset + name_bytes
         name = buffer[name_offset:offset].rstrip(b"\0")
-        events.append((watch, mask, os.fsdecode(name)))
+        events.append((watch, mask | cookie << COOKIE_SHIFT, os.fsdecode(name)))
     return events
 
 

@@ -38,7 +38,7 @@ from node.ingest.wall_clock import SteadyClock
 from node.ingest.watcher import Watcher
 from protocol.effects import INLINE_BYTES_MAX, Answer, PrivateCopy, Referenced, Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of
-from protocol.events import Event, Put, PutsAhead, ReplicaFoldersKnown, RootKnown, Withdrawn
+from protocol.events import Event, Put, PutsAhead, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
 from protocol.fleet import Fleet
 from protocol.log_events import LogEvent
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
@@ -203,8 +203,13 @@ class Ingestor:
         )
         self.watcher.is_assembled = self.live.has_assembled
         self.watcher.is_replica = self.live.is_replica
+        self.watcher.renames.on_renamed = self._renamed
         self.watcher.on_hidden_write = lambda path: self.spawn(self._recheck(path))
         await self.watcher.start()
+
+    def _renamed(self, kind: str, path: str, final: str) -> None:
+        with contextlib.suppress(InvalidNameError):
+            self.post(Renamed(self.databases.name_of(kind, path), final and self.databases.name_of(kind, final)))
 
     async def _recheck(self, path: str) -> None:
         if await reveal_writes(self, path) and self.watcher is not None:

@@ -10,7 +10,7 @@ import select
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from node.host import inotify
@@ -52,6 +52,7 @@ class FileEvent:
 
     change: Change
     path: str
+    cookie: int = field(default=0, compare=False)  # the same number in both events of a rename, and 0 in any other
 
 
 class Watches:
@@ -189,7 +190,7 @@ class Watches:
             return None
         path = f"{folder}/{name}" if folder else name
         own = self._is_own_link(path)  # call it for every event, because any event ends the link's exemption
-        return None if own and change is Change.CREATED else FileEvent(change, path)
+        return None if own and change is Change.CREATED else FileEvent(change, path, mask >> inotify.COOKIE_SHIFT)
 
     def _remove(self, watch: int) -> None:
         self._folders.pop(watch, None)

@@ -30,6 +30,7 @@ from node.ingest.inotify import Change, FileEvent, Watches
 from node.ingest.overwrites import Overwrites
 from node.ingest.patterns import NO_GLOBS, KindPatterns, sidecar_base
 from node.ingest.provenance import Provenance
+from node.ingest.renames import Renames
 from node.ingest.scan import (
     BATCH_ENTRIES,
     CheckpointSeen,
@@ -127,6 +128,7 @@ class Watcher:
         self._in_use: set[str] = set()  # open databases and their directories, where any write may be a commit
         self._candidates = Candidates(settle_seconds, clock)
         self.provenance = Provenance(time.time_ns())
+        self.renames = Renames(self._patterns.kind_of)
         self.logs = GrowingLogs()
         self.hides_writes = False  # the root is in memory, where a write through a mapping changes no times
         self.revealed_at = float("-inf")  # when such a write was last found, by the monotonic clock
@@ -160,6 +162,7 @@ class Watcher:
 
     async def stop(self) -> None:
         """Stop all work; no callback runs afterwards. A thread that is stuck on a dead mount is abandoned."""
+        self.renames.revoke_all()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -233,6 +236,7 @@ class Watcher:
             for notice in notices:  # before any await, for `caught_up`
                 self._note_writer(notice, self._overwrites)
         for notice in notices:
+            self._call_safely(self.renames.on_event, notice)
             await self._on_event(notice)
 
     def _note_writer(self, notice: FileEvent, overwrites: Overwrites) -> None:

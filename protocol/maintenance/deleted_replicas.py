@@ -104,6 +104,8 @@ class DeletedReplicas:
         name = self.cleanups.name_in(record)
         if not name or age_ms(record.hlc, self.ctx.now_ms) < KEPT_MS_MIN or not self.streams.is_up_to_date():
             return
+        if self.streams.members.is_ephemeral(self.ctx.node):
+            return  # the peers would refuse its tombstone
         if record == self.cleanups.record_of(name) and not any(map(self.cleanups.covers, self._states(name))):
             self.acceptance.delete(0, record)
 

@@ -322,6 +322,12 @@ class Deletions:
         unneeded = tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))
         self.ctx.emit(Unlink(unneeded))
 
+    def unlink_duplicate(self, tombstone: Record, replica: Place, kept: Record) -> None:
+        """Move a deleted name's replica to the trash. The version `kept` has the same content in another file."""
+        version = replace(kept, name=tombstone.name, hlc=tombstone.hlc - 1, origin=tombstone.origin, meta=())
+        if replica.published and len(self.ctx.places(replica.digest)) > 1:
+            self.ctx.emit(Unlink((replica,), (version,)))
+
     def needs_no_link(self, digest: Digest, records: Sequence[Record]) -> bool:
         """Whether the driver may remove a hard link that a crash has left. `records` are the versions with its content.
 

@@ -21,6 +21,7 @@ from protocol.messages import Message
 from protocol.names import OWN_FOLDER, is_composite
 from protocol.values import (
     NO_DIGEST,
+    RENAMED_MARK,
     ROTATED_MARK,
     SPACE_MARK,
     Batch,
@@ -105,6 +106,7 @@ class Oracle(retention.History):
         self.trainers: dict[NodeId, TrainerDisk] = {}  # those that write their saves to a node's disk
         self.unpublished: set[tuple[StoreId, RecordKey]] = set()  # writing this version's file failed
         self.evicted: set[tuple[NodeId, Digest]] = set()  # after the node had asked the holders
+        self.renamed: dict[str, str] = {}  # the final name of each file that a user has renamed
         self._received: set[RecordKey] = set()  # committed by a node other than the origin, at any time
         self._ever_committed: dict[NodeId, set[RecordKey]] = {}  # also before a restore or a replacement
         self._retracted_ms: dict[tuple[NodeId, StoreId, Digest], int] = {}  # when a node committed a retraction
@@ -218,7 +220,9 @@ class Oracle(retention.History):
         return self._committed[node]
 
     def _know(self, record: Record) -> None:
-        if SPACE_MARK in record.meta and record.key not in self.records:
+        if RENAMED_MARK in record.meta and record.key not in self.records:
+            self._deleting_temporary(record)
+        elif SPACE_MARK in record.meta and record.key not in self.records:
             self._making_space(record)
         known = self.records.setdefault(record.key, record)
         self._written_on.setdefault((record.hlc, record.origin), self.stores[record.origin])
@@ -230,6 +234,15 @@ class Oracle(retention.History):
                 f"{record.origin} used the timestamp {record.hlc} for two contents of {record.name}",
                 Failure.WRONG_CONTENT,
             )
+
+    def _deleting_temporary(self, tombstone: Record) -> None:
+        """Check that a user renamed this file, and that the final name has made each deleted version durable."""
+        finals = self.by_name.get(self.renamed.get(tombstone.name, ""), {}).values()
+        durable = {final.digest for final in finals if self.kept(final) >= self.needed(final)}
+        for version in self.by_name[tombstone.name].values():
+            is_deleted = version.origin == tombstone.origin and version.order < tombstone.order
+            if is_deleted and version.size and version.digest not in durable and not self.superseded(version):
+                self.violation(f"{version.name} was deleted as temporary without a durable final name", Failure.LOSS)
 
     def _making_space(self, tombstone: Record) -> None:
         """Check that a checkpoint dropped for space was deleted by its trainer and has enough durable successors."""

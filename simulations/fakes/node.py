@@ -31,7 +31,7 @@ from protocol.events import (
 )
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
-from protocol.names import OWN_FOLDER, private_facts
+from protocol.names import OWN_FOLDER, private_facts, rescued_path
 from protocol.scope import GuestScope
 from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
@@ -377,6 +377,7 @@ class SimNode:
             f.Publish: self._publish,
             f.Unlink: self._unlink,
             f.CheckHeld: self._check_held,
+            f.CompareRows: lambda effect: None,  # simulated content has no rows
             f.ReadAgain: lambda effect: None,  # stream faults are random, and corruption is found soon anyway
             f.Mark: lambda effect: self.store.marks.update({self.name: effect.nonce}),
             f.LookForMark: lambda effect: self.later(RESERVE_MS, self._mark_seen, effect),
@@ -587,5 +588,8 @@ class SimNode:
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
         """Build the event for a lost file. On NFS, it names a peer's saved copy if the version is unreplicated."""
+        rescued = rescued_path(place.digest, place.path)
+        if rescued in self.store.files:
+            return Withdrawn(place, why, aside=self.store.place(rescued, True), vacated=True)
         unreplicated = self.store.shared and self.disk.protects(place.digest)
         return Withdrawn(place, why, aside=self.blobstore.aside(place.digest) if unreplicated else None)

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from protocol.chunks import CHUNK_BYTES
 from protocol.composites import Meta
 from protocol.effects import INLINE_BYTES_MAX, Inline, PrivateCopy, Referenced, Source
-from protocol.events import Put, ReplicaFoldersKnown, RootKnown, Withdrawn
+from protocol.events import Put, Renamed, ReplicaFoldersKnown, RootKnown, Withdrawn
 from protocol.fleet import Kind, is_reserved
-from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of
+from protocol.names import folder_name, held_path, is_folder_path, kind_in, name_of, rescued_path
 from protocol.replication.withholding import CUT_MARK
 from protocol.values import NO_DIGEST, Digest, Place
 from simulations.engine.disks import SimFile, folder_digest
@@ -85,6 +85,24 @@ class SimWatcher:
         self._user_touched(path)
         self.node.store.remove(path)
         self._notice(path)
+
+    def user_removes_replica(self, place: Place) -> None:
+        """Delete a replica that has a protective hard link. The oracle excuses no loss of its content."""
+        self.node.count_hit("replica_deleted")
+        self.node.store.link(place.path, rescued_path(place.digest, place.path))
+        self.node.store.remove(place.path)
+        self._check_path(place.path)
+
+    def user_renames(self, path: str, final: str) -> None:
+        node = self.node
+        file = node.store.files[path]
+        kind = node.env.fleet.kind_of_path(path)
+        assert kind is not None
+        self.user_writes(final, file.digest, file.size)
+        self.user_removes(path)
+        node.env.oracle.renamed[self._name(path, kind)] = self._name(final, kind)
+        if node.up and node.is_recent:
+            node.handle(Renamed(self._name(path, kind), self._name(final, kind)))
 
     def _user_touched(self, path: str) -> None:
         before = self.node.store.files.get(path)

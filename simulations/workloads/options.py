@@ -30,6 +30,7 @@ class Options:
     trainers: int = 0  # trainers that save checkpoint directories
     hooks: int = 0  # trainers that put their checkpoints with rotation
     checkpoint_bytes: int = 0  # the checkpoint size of one more trainer, which fills the cluster
+    cleanups: int = 0  # renamed exports, and deletions of all replicas (see cleanups.py)
     savers: int = 0  # programs that repeatedly save weights, slowly
     directories: int = 0  # watched directories (see stream_writers.py)
     databases: int = 0  # live databases that are replicated as streams
@@ -267,6 +268,21 @@ def half_upgraded(random: Random, nodes: int | None) -> Options:
 def checkpoints(random: Random, nodes: int | None) -> Options:
     """A random cluster and random faults, while trainers save checkpoint directories or `put` their checkpoints."""
     return replace(swarm(random, nodes), trainers=3, hooks=2)
+
+
+def cleanups(random: Random, nodes: int | None) -> Options:
+    """Programs rename new files and delete replicas, while disks fill up and the faults of `swarm` occur."""
+    options = swarm(random, nodes or random.randint(4, 7))
+    return replace(
+        options,
+        cleanups=6,
+        busy_ms=40_000,
+        operations=15,
+        savers=0,
+        databases=random.choice((0, 0, 1)),
+        weights=tuple({**dict(options.weights), "fill": 10}.items()),
+        faults_per_second=random.choice((0.2, 0.5)),
+    )
 
 
 def safety(random: Random, nodes: int | None) -> Options:

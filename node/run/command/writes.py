@@ -103,8 +103,8 @@ class WriteEvents:
                 self._watch_tree(path, FOLDERS_MAX // 20)
                 if not mask & inotify.IN_MOVED_TO:  # a program renames a directory once it is finished
                     yield from self._arrivals(path)
-            elif mask in _EVENTS:
-                yield path, _EVENTS[mask]
+            elif mask & WRITES in _EVENTS:
+                yield path, _EVENTS[mask & WRITES]
 
     def missed_since(self, unix_time: float) -> Iterator[str]:
         """Without inotify, yield the paths that were written after a time. Polling misses short writes."""

@@ -1,0 +1,174 @@
+"""Deletes the temporary name of a new file that its program has renamed, so that other nodes have the file only once.
+
+The name itself is no evidence. It is deleted if all of these hold:
+
+- The watcher saw the rename, the final name has the same kind, and no file has taken the old path since.
+- This agent recorded the name's first version at most `NEW_MS` before the rename, and wrote all of its versions.
+- Each version and snapshot is empty, or a durable one of the final name has its digest or, for a database, its rows.
+- The name is not pinned, broadcast or held.
+
+The evidence is only in memory, so after a restart the name stays. The tombstone spares users' files.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import NamedTuple
+
+from protocol.clock import SCANNED_MAX
+from protocol.composites import artifact_name, is_index, parent_of, position_of
+from protocol.effects import CompareRows
+from protocol.events import Renamed, RowsContained
+from protocol.gossip.capabilities import STREAMS, Capabilities
+from protocol.names import is_composite, kind_in
+from protocol.replication.acceptance import Acceptance
+from protocol.replication.removals import standing
+from protocol.replication.retirements import is_held_version
+from protocol.streams.pruning import delete_stream
+from protocol.streams.view import StreamView
+from protocol.values import RENAMED_MARK, SNAPSHOT_MARK, SPACE_MARK, STREAMED_MARK, Digest, Hlc, Record
+
+NEW_MS = 600_000  # an export checks its file for seconds or minutes; other programs may rely on an older name
+VACANT_MS = 4_000  # a rotation has begun to write the old path again by then, so its readers never miss the file
+WAIT_MS_MAX = 6 * 3_600_000  # for the final name to become durable: 40 GB at 15 Mbit/s
+NAMES_MAX = 50_000  # new names, and renames, that are remembered: about 20 MB; the oldest are forgotten
+CHECKS_PER_TICK = 200  # 20 ms of work
+
+
+class Creation(NamedTuple):
+    """The first version or part of a name."""
+
+    hlc: Hlc
+    at_ms: int
+
+
+@dataclass(slots=True)
+class Rename:
+    """An observed rename whose old name may be deleted."""
+
+    at_ms: int
+    finals: list[str]  # the file's later names; it may be renamed again before it is ingested
+    creation: Creation | None = None
+    continued: set[Digest] = field(default_factory=set)  # the old name's states that a final name has made durable
+    is_compared: bool = False  # rows are compared only once, because that reads both databases
+
+
+class TemporaryNames:
+    """Tracks this node's new names and renames."""
+
+    def __init__(self, streams: StreamView, acceptance: Acceptance, capabilities: Capabilities) -> None:
+        self.ctx = streams.ctx
+        self.streams = streams
+        self.acceptance = acceptance
+        self.capabilities = capabilities
+        self._created: OrderedDict[str, Creation] = OrderedDict()  # the oldest first
+        self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
+
+    def on_accepted(self, record: Record) -> None:
+        """Remember a name that begins with this record. A file from the first scan has an unknown history."""
+        if record.origin != self.ctx.node or record.hlc < SCANNED_MAX:
+            return
+        if is_composite(record.name) and (position_of(record.name).number or parent_of(record)):
+            return
+        name = artifact_name(record.name)
+        if standing(self.ctx.catalog.versions(name)) in ([], [record]):
+            self._created.setdefault(name, Creation(record.hlc, self.ctx.now_ms))
+        if len(self._created) > NAMES_MAX:
+            self._created.popitem(last=False)
+
+    def on_renamed(self, event: Renamed) -> None:
+        self._renames.pop(event.name, None)
+        if kind_in(event.name) == kind_in(event.final) and self.ctx.scope is None:
+            self._renames[event.name] = Rename(self.ctx.now_ms, [event.final])
+        if len(self._renames) > NAMES_MAX:
+            self._renames.popitem(last=False)
+
+    def on_rows_contained(self, event: RowsContained) -> None:
+        rename = self._renames.get(event.name)
+        if rename is not None and rename.is_compared:
+            rename.continued.update(event.digests)
+
+    def tick(self) -> None:
+        while self._created and self.ctx.now_ms - next(iter(self._created.values())).at_ms > NEW_MS:
+            self._created.popitem(last=False)
+        for name in list(islice(self._renames, CHECKS_PER_TICK)):
+            rename = self._renames.pop(name)
+            if not self._settle(name, rename) and self.ctx.now_ms - rename.at_ms < WAIT_MS_MAX:
+                self._renames[name] = rename
+
+    def _settle(self, name: str, rename: Rename) -> bool:
+        """Delete an old name if the rule allows it. Returns False if the name must be checked again."""
+        is_due = self.ctx.now_ms - rename.at_ms >= VACANT_MS
+        rename.creation = rename.creation or self._created.get(name)  # its put may be committed after the rename
+        onward = self._renames.get(rename.finals[-1])
+        if onward is not None and onward.at_ms >= rename.at_ms:
+            rename.finals += [final for final in onward.finals if final not in (name, *rename.finals)]
+        if rename.creation is None:
+            return is_due
+        states = self._states(name)
+        if not states or not self._is_disposable(name, states, rename.creation):
+            return is_due
+        successors = self._durable_successors(rename, states[-1])
+        rename.continued.update(successor.digest for successor in successors)
+        if not (is_due and successors):
+            return False
+        unproven = [state for state in states if state.size and state.digest not in rename.continued]
+        if unproven:
+            self._compare_rows(name, rename, unproven, successors[0])
+            return False
+        self._delete(name)
+        return True
+
+    def _states(self, name: str) -> list[Record]:
+        """Return a name's versions and snapshots, newest first."""
+        states = [*standing(self.ctx.versions(name)), *self.streams.snapshots(name)]
+        return sorted(states, key=lambda state: state.order, reverse=True)
+
+    def _is_disposable(self, name: str, states: list[Record], creation: Creation) -> bool:
+        """Whether a name has no earlier history, nobody relies on it, and all peers would accept its tombstone."""
+        if self.streams.is_declared(name) or self.streams.retirements.holds(name):
+            return False
+        if self.streams.members.is_ephemeral(self.ctx.node) and self._has_peer_without_streams():
+            return False
+        are_new = all(state.origin == self.ctx.node and state.hlc >= creation.hlc for state in states)
+        return are_new and not any(is_held_version(self.ctx, state) for state in states)
+
+    def _has_peer_without_streams(self) -> bool:
+        """Whether a member may not know `STREAMED_MARK`, which lets an ephemeral node delete its own versions."""
+        return any(map(self.streams.members.is_around, self.capabilities.lacking(STREAMS)))
+
+    def _durable_successors(self, rename: Rename, first: Record) -> list[Record]:
+        """Return the durable states of the final names, without those that were superseded before the file existed."""
+        successors = []
+        for final in reversed(rename.finals):
+            states = self._states(final)
+            successors += [state for state in states if state is states[0] or state.hlc > first.hlc]
+        return list(filter(self._is_durable, successors))
+
+    def _is_durable(self, state: Record) -> bool:
+        """Whether a state has its copies. While it is pending, their holders may know only the temporary name."""
+        backlog = self.streams.backlog
+        records = self._records_of(state)
+        if not records or any(self.ctx.under_way(record) or record.key in backlog.open for record in records):
+            return False
+        return all(map(backlog.stays_durable, records))
+
+    def _records_of(self, state: Record) -> tuple[Record, ...]:
+        return tuple(self.streams.whole(state) or ()) if is_index(state.name) else (state,)
+
+    def _compare_rows(self, name: str, rename: Rename, unproven: list[Record], successor: Record) -> None:
+        is_live_file = any(SNAPSHOT_MARK in state.meta or is_index(state.name) for state in unproven)
+        earlier = tuple(map(self._records_of, unproven))
+        if is_live_file and all(earlier) and successor.hlc > unproven[0].hlc and not rename.is_compared:
+            rename.is_compared = True
+            self.ctx.emit(CompareRows(name, earlier, self._records_of(successor)))
+
+    def _delete(self, name: str) -> None:
+        self._created.pop(name, None)
+        for retirement in delete_stream(self.streams, name):
+            self.acceptance.declare(retirement)
+        for newest in standing(self.ctx.versions(name))[:1]:
+            self.acceptance.delete(0, newest, SPACE_MARK, STREAMED_MARK, RENAMED_MARK)
+        self.ctx.report("info", "deleted", f"{name} was renamed and its final name is durable, so it goes to the trash")
