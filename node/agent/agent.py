@@ -20,6 +20,7 @@ from node.agent.alerts import Alerts
 from node.agent.catalog import CatalogKeeper
 from node.agent.copied_root import RootHashing, revalidate_copied_root
 from node.agent.database_lags import DatabaseLags
+from node.agent.deleted_replicas import find_deleted
 from node.agent.delivery.monitor import DeliveryMonitor
 from node.agent.effects import EffectExecutor
 from node.agent.late_finish import Confirm, LateFinishes
@@ -171,6 +172,7 @@ class Agent(AgentContext):
         folders = ReplicaFolders(self, self.directories.replicas)
         self.spawn(self.persist(folders.check_replicas), permanent="periodic: check_replicas")
         await self.ingestor.start()
+        self.spawn(self.persist(find_deleted, self, self.directories.replicas), permanent="periodic: find_deleted")
         await self.watches.start()
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")
         self.enrollment.start()

@@ -19,7 +19,7 @@ from node.streams.writer import ask_all
 from protocol.clock import age_ms
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.errors import SporeError
-from protocol.events import Declare
+from protocol.events import Declare, ReplicaDeleted
 from protocol.names import (
     INDEX_KIND,
     InvalidNameError,
@@ -124,6 +124,23 @@ class DirectoryReplicas(Assembler):
             self._stale.add(stream)
         return TICK_SECONDS if is_recent else HELD_SECONDS
 
+    async def report_deleted(self, streams: Iterable[str]) -> None:
+        """Tell the core which of these replicas a user has deleted, and then forget their notes."""
+        context = self._context
+        for stream in streams:
+            async with self._locks.setdefault(stream, asyncio.Lock()):
+                note = self.trees.notes.get(stream)
+                if note is None or not await self._in_thread(partial(self._is_vacant, note.path)):
+                    continue
+                context.post(ReplicaDeleted(stream, note.hlc))
+                await context.ingestor.committed()
+                if context.core.policy.cleanups.through(stream) >= note.hlc:
+                    await self._remove(stream, to_trash=False)
+
+    def _is_vacant(self, path: str) -> bool:
+        store = self._context.store
+        return not os.path.lexists(store.root / path) and store.present(self._context.file_layer)
+
     async def complete(self, stream: str) -> None:
         """Bring a replica up to date now, because it is what the trash keeps of a directory that is deleted."""
         with suppress(SporeError):
@@ -188,7 +205,7 @@ class DirectoryReplicas(Assembler):
         if origin is not None and is_guest(origin):
             return False
         if not self.trees.has(index):
-            return True
+            return repair or not core.policy.was_cleaned_up(index)
         note = self.trees.notes.get(called(index.name))
         if note is not None and await self._needs_rebuilding(note):
             return True

@@ -264,18 +264,18 @@ class Ingestor:
     async def _withdraw_missing(self, below: str = "", seen: bool = False) -> None:
         """Unregister the local copies whose files no longer exist, at or under the path `below` ("" means all)."""
         known = (self.manifest.place(path) for path in (below, f"{below}/")) if below else ()
-        await self._withdraw_if_missing([place for place in known if place is not None], seen)
+        await self.withdraw_if_missing([place for place in known if place is not None], seen)
         after = f"{below}/" if below else ""
         limit = 1 if below else PLACES_PAGE  # most paths are files, and thousands may be deleted at once
         while page := await self.manifest.queries.places(after, limit):
             inside = [place for place in page if not below or place.path.startswith(f"{below}/")]
-            await self._withdraw_if_missing(inside, seen)
+            await self.withdraw_if_missing(inside, seen)
             if len(inside) < len(page):
                 return
             after = page[-1].path
             limit = PLACES_PAGE
 
-    async def _withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
+    async def withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
         """Unregister those of these local copies whose files are missing. `seen`: inotify reported the deletion."""
         if not places:
             return

@@ -137,15 +137,16 @@ class Eviction:
 
     def needs_sweep(self) -> bool:
         """Whether space is short, and a sweep may find deleted replicas that the last one did not consider."""
-        return self._has_unswept_cleanups and self.deleted.cleanups.exist and self._is_short()
+        return self._has_unswept_cleanups and self.deleted.cleanups.exist and self.is_short()
 
-    def _is_short(self) -> bool:
+    def is_short(self) -> bool:
+        """Whether deleted replicas should give up their space now."""
         return (self.is_full or self.ctx.now_ms < self._short_until_ms) and self.members.policies_agree()
 
     # --- candidates ---
 
     def begin(self) -> None:
-        self._has_unswept_cleanups = not self._is_short()
+        self._has_unswept_cleanups = not self.is_short()
         self._candidates.clear()
         for digest in [digest for digest, until in self._retry.items() if until <= self.ctx.now_ms]:
             del self._retry[digest]
@@ -158,7 +159,7 @@ class Eviction:
         ours = next((each for each in held if each.node == self.ctx.node and each.store == self.ctx.store), None)
         if ours is None:
             return
-        if self._is_short() or self.inbound.policy.was_cleaned_up(record):
+        if self.is_short() or self.inbound.policy.was_cleaned_up(record):
             self.deleted.reconcile(record)
         makes_room = self._makes_room(record)
         if not (makes_room or self._is_time() or self.series.copies_needed(record)):
@@ -182,7 +183,7 @@ class Eviction:
     def _makes_room(self, record: Record) -> bool:
         """Whether space is short, the user deleted this replica, and no other name needs its content here."""
         policy = self.inbound.policy
-        if not (self._is_short() and policy.was_cleaned_up(record)):
+        if not (self.is_short() and policy.was_cleaned_up(record)):
             return False
         is_hidden = all(place.private for place in self.ctx.places(record.digest))
         return is_hidden and not any(map(policy.wants, self.ctx.catalog.sharers(record.digest)))

@@ -76,8 +76,8 @@ def simulate(
     violated. --kill, --partition and --fill select the scenario `rehearsal`.
 
     Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet, deletes,
-    rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, streams, streams-half-upgraded,
-    shards, runs, runs-home, runs-bucket, alerts, broadcast, `rehearsal`.
+    rolling-restart, flaky-wan, swarm, checkpoints, cleanups, weights, half-upgraded, safety, streams,
+    streams-half-upgraded, shards, runs, runs-home, runs-bucket, alerts, broadcast, `rehearsal`.
     """
     from simulations import Case, Request
 

@@ -280,9 +280,9 @@ def test_a_removed_hard_link_is_retracted_even_if_its_event_was_lost(tmp_path: P
     async def story() -> None:
         with ThreadPoolExecutor(1) as threads:
             taking = idle(bench, events, threads)
-            await taking._withdraw_if_missing([held], seen=True)
+            await taking.withdraw_if_missing([held], seen=True)
             assert events == []  # the code that removed it normally posts the event
-            await taking._withdraw_if_missing([held], seen=True)
+            await taking.withdraw_if_missing([held], seen=True)
 
     run(story)
     assert events == [Withdrawn(held, f"{held.path} was released by the agent", removed=False)]
