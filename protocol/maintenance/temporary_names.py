@@ -49,6 +49,7 @@ class Rename:
     """An observed rename whose old name may be deleted."""
 
     at_ms: int
+    hlc: Hlc  # of our clock at that time
     finals: list[str]  # the file's later names; it may be renamed again before it is ingested
     creation: Creation | None = None
     continued: set[Digest] = field(default_factory=set)  # the old name's states that a final name has made durable
@@ -81,7 +82,7 @@ class TemporaryNames:
     def on_renamed(self, event: Renamed) -> None:
         self._renames.pop(event.name, None)
         if kind_in(event.name) == kind_in(event.final) and self.ctx.scope is None:
-            self._renames[event.name] = Rename(self.ctx.now_ms, [event.final])
+            self._renames[event.name] = Rename(self.ctx.now_ms, self.ctx.clock.last, [event.final])
         if len(self._renames) > NAMES_MAX:
             self._renames.popitem(last=False)
 
@@ -161,7 +162,7 @@ class TemporaryNames:
     def _compare_rows(self, name: str, rename: Rename, unproven: list[Record], successor: Record) -> None:
         is_live_file = any(SNAPSHOT_MARK in state.meta or is_index(state.name) for state in unproven)
         earlier = tuple(map(self._records_of, unproven))
-        if is_live_file and all(earlier) and successor.hlc > unproven[0].hlc and not rename.is_compared:
+        if is_live_file and all(earlier) and successor.hlc > rename.hlc and not rename.is_compared:
             rename.is_compared = True
             self.ctx.emit(CompareRows(name, earlier, self._records_of(successor)))
 

@@ -1,0 +1,31 @@
+"""Nodes follow deleted replicas and renamed files under faults, checked by the oracle."""
+
+from __future__ import annotations
+
+import pytest
+
+from protocol.maintenance.eviction import Eviction
+from protocol.maintenance.temporary_names import TemporaryNames
+from protocol.values import RENAMED_MARK
+from simulations.scenarios import Case, build_case, run_case
+
+CASE = Case("cleanups", seed=6)
+
+
+@pytest.mark.parametrize("seed", [CASE.seed, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 5, 7, 13))])
+def test_clean_ups_free_space_and_lose_nothing(seed: int) -> None:
+    world = build_case(Case("cleanups", seed))
+    world.run()
+    assert world.oracle.violations == []
+    assert world.oracle.evicted
+    assert any(RENAMED_MARK in record.meta for record in world.oracle.records.values())
+
+
+def test_the_oracle_reports_an_eviction_without_enough_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Eviction, "_is_safe", lambda self, asking: bool(asking.confirmed))
+    assert any("evicted its copy" in each for each in run_case(CASE).violations)
+
+
+def test_the_oracle_reports_a_temporary_name_that_is_deleted_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TemporaryNames, "on_renamed", lambda self, event: self._delete(event.name))
+    assert any("without a durable final name" in each for each in run_case(CASE).violations)
