@@ -128,7 +128,10 @@ class DirectoryReplicas(Assembler):
         """Tell the core which of these replicas a user has deleted, and then forget their notes."""
         context = self._context
         for stream in streams:
-            async with self._locks.setdefault(stream, asyncio.Lock()):
+            lock = self._locks.setdefault(stream, asyncio.Lock())
+            if lock.locked():
+                continue  # it is being assembled
+            async with lock:
                 note = self.trees.notes.get(stream)
                 if note is None or not await self._in_thread(partial(self._is_vacant, note.path)):
                     continue

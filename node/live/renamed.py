@@ -3,40 +3,59 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
+from itertools import chain
 
 from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import quoted
 from node.ingest.sqlite.snapshot import connect_at_rest
 from node.live.queries import open_copy_of
-from node.live.replica_files import assembled
 from node.runtime.context import AgentContext
 from protocol.effects import CompareRows
 from protocol.errors import SporeError
 from protocol.events import RowsContained
 from protocol.names import is_composite
-from protocol.values import Record
-from storage.blobstore.blobs import write_blob
-from storage.blobstore.blobstore import BlobStore
+from protocol.values import Digest, Record
+from storage.blobstore.blobs import Blob, write_blob
 from storage.errors import FileGoneError
+
+log = logging.getLogger(__name__)
 
 _TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name NOT GLOB 'sqlite_*'"
 
 
 async def compare_rows(context: AgentContext, effect: CompareRows, turn: asyncio.Lock) -> None:
     """Answer `CompareRows`. After any failure, the old name stays. `turn` limits the temp files to two."""
-    async with turn:
-        with suppress(SporeError, OSError, sqlite3.Error, UnicodeDecodeError):
-            if await asyncio.to_thread(_contains_all, context.blobstore, effect, lambda: context.ingestor.stopping):
-                context.post(RowsContained(effect.name, tuple(records[-1].digest for records in effect.earlier)))
+    try:
+        async with turn, AsyncExitStack() as stack:
+            records = {record.digest: record for record in chain(effect.later, *effect.earlier)}
+            blobs = {digest: await _open_blob(context, record, stack) for digest, record in records.items()}
+            if await asyncio.to_thread(_contains_all, context, blobs, effect):
+                context.post(RowsContained(effect.name, tuple(state[-1].digest for state in effect.earlier)))
+    except (SporeError, OSError, sqlite3.Error, UnicodeDecodeError) as error:
+        log.info("%s was renamed, but is kept because its rows could not be compared: %s", effect.name, error)
 
 
-def _contains_all(blobstore: BlobStore, effect: CompareRows, stop: Callable[[], bool]) -> bool:
-    with _opened(blobstore, effect.later, stop) as later:
+async def _open_blob(context: AgentContext, record: Record, stack: AsyncExitStack) -> Blob:
+    """Open a record's content, and fetch it if necessary: a writer need not keep its durable segments."""
+    blobstore = context.blobstore
+    blob = await asyncio.to_thread(blobstore.open_blob, record.digest)
+    if blob is None and not await context.want(record):
+        stack.push_async_callback(asyncio.to_thread, blobstore.forget_staged, record)
+        blob = await asyncio.to_thread(blobstore.open_staged, record)
+    if blob is None:
+        raise FileGoneError(f"{record.name} could not be fetched")
+    stack.callback(context.close_later, blob.close)
+    return blob
+
+
+def _contains_all(context: AgentContext, blobs: Mapping[Digest, Blob], effect: CompareRows) -> bool:
+    with _opened(context, blobs, effect.later) as later:
         for records in effect.earlier:
-            with _opened(blobstore, records, stop) as earlier:
+            with _opened(context, blobs, records) as earlier:
                 if not _contains(later, earlier):
                     return False
     return True
@@ -53,20 +72,24 @@ def _contains(later: sqlite3.Connection, earlier: sqlite3.Connection) -> bool:
 
 
 @contextmanager
-def _opened(blobstore: BlobStore, records: Sequence[Record], stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
+def _opened(
+    context: AgentContext, blobs: Mapping[Digest, Blob], records: Sequence[Record]
+) -> Iterator[sqlite3.Connection]:
     """Open a temporary copy of a whole version or of a snapshot."""
+    from storage.segments.assembly import Assembly  # imports numpy
+
+    def stop() -> bool:
+        return context.ingestor.stopping
+
     with ExitStack() as stack:
         if is_composite(records[-1].name):
-            assembly = stack.enter_context(assembled(blobstore, [record.digest for record in records]))
-            connection = stack.enter_context(open_copy_of(blobstore, assembly, stop))
+            assembly = Assembly([blobs[record.digest] for record in records])
+            connection = stack.enter_context(open_copy_of(context.blobstore, assembly, stop))
         else:
-            temp_file = blobstore.temp_file(records[0].size)
+            temp_file = context.blobstore.temp_file(records[0].size)
             stack.callback(temp_file.unlink, missing_ok=True)
-            blob = blobstore.open_blob(records[0].digest)
-            if blob is None:
-                raise FileGoneError(f"this node does not have {records[0].name}")
-            with closing(blob), temp_file.open("xb") as file:
-                write_blob(blob, file.fileno())
+            with temp_file.open("xb") as file:
+                write_blob(blobs[records[0].digest], file.fileno())
             connection = stack.enter_context(closing(connect_at_rest(temp_file, stop)))
         connection.text_factory = bytes  # text values may be invalid UTF-8
         load_schema(connection)

@@ -8,7 +8,7 @@ The record belongs to the store, so it applies to all nodes on a shared root and
 
 from __future__ import annotations
 
-from protocol.composites import EPOCH_RECORDS_MAX, artifact_name, is_index
+from protocol.composites import EPOCH_RECORDS_MAX, artifact_name
 from protocol.context import Context
 from protocol.events import Declare
 from protocol.names import INDEX_KIND, RESERVED_KIND, called, is_composite, path_key
@@ -52,18 +52,19 @@ class Cleanups:
         return number_in(cleanup.meta, THROUGH) or NOTHING
 
     def covers(self, record: Record) -> bool:
-        """Whether the user deleted the replica of this or a later state. A newer snapshot may need any older part."""
-        if not self.exist:
+        """Whether the user deleted the replica of this or a later state."""
+        return self.exist and record.hlc <= self.through(artifact_name(record.name))
+
+    def is_unneeded(self, record: Record) -> bool:
+        """Whether a clean-up covers all uses of a record. A newer snapshot may need any older part or index."""
+        if not self.covers(record):
             return False
-        name = artifact_name(record.name)
-        through = self.through(name)
-        if record.hlc > through:
-            return False
-        if is_index(record.name) or not is_composite(record.name):
+        if not is_composite(record.name):
             return True
+        name = artifact_name(record.name)
         if name not in self._newest:
             self._newest[name] = max((index.hlc for index in self.indexes(name)), default=NOTHING)
-        return self._newest[name] <= through
+        return self._newest[name] <= self.through(name)
 
     def has_ended_for(self, record: Record) -> bool:
         """Whether a version may return to a path that its user emptied, because it is newer or was asked for."""

@@ -109,7 +109,7 @@ class Policy:
         role = self.ctx.host.role
         if self.declarations.is_pinned(self.ctx.node, artifact_name(record.name)) or self.replaces_file(record):
             return True
-        if self.was_cleaned_up(record):
+        if self.cleanups.is_unneeded(record):
             return False
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False

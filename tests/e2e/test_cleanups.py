@@ -74,6 +74,9 @@ def test_a_deleted_replica_makes_room_and_returns_only_on_request() -> None:
         assert not (folder / "here").exists()
         fleet.spore("a", "get", "shard/c/shards/here", "--here")
         assert (folder / "here").read_bytes() == contents["here"]
+        (folder / "synced").unlink()  # this time, the node still has the content
+        fleet.spore("a", "sync", "shard/c/shards/synced")
+        assert (folder / "synced").read_bytes() == contents["synced"]
 
 
 @pytest.mark.soak
@@ -116,8 +119,8 @@ def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
             (folder / "checked.npz").rename(folder / "set.npz")
             execute(finished, "INSERT INTO games VALUES (3)")
             finished.rename(finished.with_stem("run"))
-            fleet.until(lambda: not names_in(fleet, "a", "training/tmp.npz"), "tmp.npz is gone", 21)
-            fleet.until(lambda: not names_in(fleet, "a", "peers/c/games/tmp.db"), "tmp.db is gone", 21)
+            fleet.until(lambda: not names_in(fleet, "a", "training/tmp.npz"), "tmp.npz is gone")
+            fleet.until(lambda: not names_in(fleet, "a", "peers/c/games/tmp.db"), "tmp.db is gone")
             kept = {f"{name}{end}.npz" for name in ("history", "linked", "rotated") for end in ("", "-2")}
             assert names_in(fleet, "a", "training/*") == {*kept, "set.npz"}
         assert names_in(fleet, "a", "peers/c/games/*.db") == {"emptied.db", "emptied-2.db", "run.db"}

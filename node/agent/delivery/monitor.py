@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from node.agent.deleted_replicas import withdraw_deleted
 from node.agent.delivery.causes import download_of, explain
 from node.agent.delivery.expected import PAGE, Expected, candidate_names, expected_of, subject_of
 from node.agent.delivery.on_disk import Found, find
@@ -91,6 +92,7 @@ class DeliveryMonitor:
     def __init__(self, context: AgentContext, replicas: Replicas, directories: DirectoryReplicas) -> None:
         self._context = context
         self._expected_of = partial(expected_of, context, replicas, directories)
+        self._directories = directories
         self.gaps: dict[str, Gap] = {}
         self._changed: set[str] = set()
         self._needs_sweep = False  # some names were left out of `gaps` or `_changed`
@@ -185,6 +187,9 @@ class DeliveryMonitor:
         late = [(each, found, download_of(context, each)) for each, found in seen if found.hlc < each.record.hlc]
         if not late:
             return []
+        absent = [each for each, found, _ in late if not found.exists]  # after a clean-up, the next check skips them
+        await withdraw_deleted(context, filter(None, (context.core.ctx.place(each.path) for each in absent)))
+        await self._directories.report_deleted(each.name for each in absent)
         causes = await asyncio.to_thread(lambda: [explain(blobstore, *each) for each in late])
         return [self._gap(each, found, why) for (each, found, _), why in zip(late, causes, strict=True)]
 

@@ -77,6 +77,7 @@ class SyncHandler:
     async def _page(self, records: list[Record], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
         is_local = to in ("", self.agent.node)
         files = {called(each.name): each for each in records if is_local and not each.name.startswith(f"{PART_KIND}/")}
+        await self._gaps(files, list(files))  # reports unnoticed deletions, so that the event covers them
         number, future = self.agent.request()
         future.cancel()  # the core sends no answer; the loop below polls its state
         self.agent.post(e.Sync(number, tuple(records), to))
