@@ -42,6 +42,7 @@ class Creation(NamedTuple):
 
     hlc: Hlc
     at_ms: int
+    content: Digest | None  # of a plain file; it shows a history even after retention has dropped that version
 
 
 @dataclass(slots=True)
@@ -75,7 +76,8 @@ class TemporaryNames:
             return
         name = artifact_name(record.name)
         if standing(self.ctx.catalog.versions(name)) in ([], [record]):
-            self._created.setdefault(name, Creation(record.hlc, self.ctx.now_ms))
+            content = record.digest if record.size and not _is_live(record) else None
+            self._created.setdefault(name, Creation(record.hlc, self.ctx.now_ms, content))
         if len(self._created) > NAMES_MAX:
             self._created.popitem(last=False)
 
@@ -119,7 +121,8 @@ class TemporaryNames:
         if unproven:
             self._compare_rows(name, rename, unproven, successors[0])
             return False
-        self._delete(name)
+        if rename.creation.content in (None, *rename.continued):
+            self._delete(name)
         return True
 
     def _states(self, name: str) -> list[Record]:
@@ -160,7 +163,7 @@ class TemporaryNames:
         return tuple(self.streams.whole(state) or ()) if is_index(state.name) else (state,)
 
     def _compare_rows(self, name: str, rename: Rename, unproven: list[Record], successor: Record) -> None:
-        is_live_file = any(SNAPSHOT_MARK in state.meta or is_index(state.name) for state in unproven)
+        is_live_file = any(map(_is_live, unproven))
         earlier = tuple(map(self._records_of, unproven))
         if is_live_file and all(earlier) and successor.hlc > rename.hlc and not rename.is_compared:
             rename.is_compared = True
@@ -173,3 +176,7 @@ class TemporaryNames:
         for newest in standing(self.ctx.versions(name))[:1]:
             self.acceptance.delete(0, newest, SPACE_MARK, STREAMED_MARK, RENAMED_MARK)
         self.ctx.report("info", "deleted", f"{name} was renamed and its final name is durable, so it goes to the trash")
+
+
+def _is_live(record: Record) -> bool:
+    return SNAPSHOT_MARK in record.meta or is_composite(record.name)
