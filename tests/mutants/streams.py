@@ -142,7 +142,7 @@ STREAM_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "publishes a part at its stream's path",
         "protocol/replication/policy.py",
-        "if record.conflict_of or is_composite(record.name):",
+        "if self._is_only_kept(record) or is_composite(record.name):",
         "if record.conflict_of:",
         _SEEDS,
     ),
