@@ -52,12 +52,12 @@ def marks_in(path: Path, last: int = -1) -> set[bytes]:
 class Workers:
     """Plays until `stop` or the end of a `with` block. Each worker pauses for about `pause_seconds` after a game."""
 
-    def __init__(self, path: Path, count: int, pause_seconds: float) -> None:
+    def __init__(self, path: Path, count: int, pause_seconds: float, program: tuple[str, ...] = ("-c", WORKER)) -> None:
         self._output = TemporaryFile("a+b")  # noqa: SIM115 - `stop` closes it
         self._read_bytes = 0
         self._games: dict[bytes, float] = {}
         self.errors: list[str] = []  # complete after `stop`
-        command = [sys.executable, "-S", "-E", "-c", WORKER, str(path), str(pause_seconds)]
+        command = [sys.executable, "-S", "-I", *program, str(path), str(pause_seconds)]
         self._processes = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=self._output) for _ in range(count)]
 
     def __enter__(self) -> Workers:
