@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo test test-fast test-system test-rollout test-seeds release-check nightly requirements lint lint-deploy \
 	types bundle bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors bench-watch \
-	bench-race bench-run bench-live bench-bootstrap test-bundle mutants coverage clean
+	bench-race bench-run bench-live bench-self-play bench-bootstrap test-bundle mutants coverage clean
 
 help:            ## list the targets
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
@@ -177,6 +177,9 @@ bench-watch: $(SYSTEM) ## compare a watched directory with rsync to two nodes; W
 
 bench-live: $(SYSTEM) ## compare a live SQLite database with Litestream; LIVE="wal --mib 5120" selects a part and a size
 	$(BIN)/python -m tests.benchmarks.bench_live $(LIVE)
+
+bench-self-play: $(SYSTEM) ## time games to trainers and a model to players, beside rsync (root); SELF_PLAY="--mbit 400" selects the links
+	$(BIN)/python -m tests.benchmarks.bench_self_play $(SELF_PLAY)
 
 bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="first" or "saves --files 100000" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)
