@@ -132,16 +132,7 @@ class NodeCore:
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
-        self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
-        self.temporary_replicas = TemporaryReplicas(self.publications)
-        self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
-        self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions, self.deleted_replicas)
-        keeping = OwnParts(self.streams, self.eviction).keeping
-        self.releases = Releases(self.publications, keeping, self.eviction.add_own)
-        self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
-        self.sweep = Sweep(
-            ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction, self.releases
-        )
+        self._build_maintenance()
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
         custody = Custody(self.streams, self.rumors, self.acceptance.declare)
@@ -155,6 +146,27 @@ class NodeCore:
         self._healing = False
         self._handlers = self._handler_of_each_event()
         self._readers = self._reader_of_each_message()
+
+    def _build_maintenance(self) -> None:
+        self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
+        self.temporary_replicas = TemporaryReplicas(self.publications)
+        self.deleted_replicas = DeletedReplicas(self.streams, self.inbound, self.acceptance)
+        self.eviction = Eviction(
+            self.ctx, self.members, self.backlog, self.inbound, self.deletions, self.deleted_replicas
+        )
+        keeping = OwnParts(self.streams, self.eviction).keeping
+        self.releases = Releases(self.publications, keeping, self.eviction.add_own)
+        self.held_saves = HeldSaves(self.streams, self.deletions, self.rotation, self.outbound.open_offers)
+        self.sweep = Sweep(
+            self.ctx,
+            self.members,
+            self.backlog,
+            self.retention,
+            self.inbound,
+            self.repair,
+            self.eviction,
+            self.releases,
+        )
 
     def _number_transfers(self) -> None:
         self.outbound.start_from(self.boot * TRANSFERS_PER_BOOT)

@@ -121,7 +121,7 @@ class TemporaryNames:
         if unproven:
             self._compare_rows(name, rename, unproven, successors[0])
             return False
-        if rename.creation.content in (None, *rename.continued):
+        if rename.creation.content is None or rename.creation.content in rename.continued:
             self._delete(name)
         return True
 

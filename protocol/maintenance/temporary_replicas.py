@@ -52,7 +52,7 @@ class TemporaryReplicas:
             self._waiting[tombstone] = was_copied
             return
         kept = [sharer for sharer in sharers if not self.ctx.deleted(sharer)]
-        paths = {path for sharer in kept for path in self.policy.paths(sharer)}
+        paths = [path for sharer in kept for path in self.policy.paths(sharer)]
         if not kept or place.path in paths:
             return  # retention deletes it, or it is the replica of another kind's name
         may_be_spooled = any(map(self.ctx.accepted_here, kept))  # such a copy is deleted as a duplicate of this file
