@@ -45,11 +45,11 @@ def synced(fleet: LocalFleet, node: str) -> Any:
     return fleet.rows(node, "sync")[-1]
 
 
-def put_directory(fleet: LocalFleet, source: Path, count: int) -> None:
+def put_directory(fleet: LocalFleet, source: Path, count: int, kind: str) -> None:
     source.mkdir()
     for number in range(count):
         (source / f"{number}.bin").write_bytes(os.urandom(100))
-    fleet.spore("a", "put", str(source), "--kind", "model", "--name", f"models/{source.name}")
+    fleet.spore("a", "put", str(source), "--kind", kind, "--name", f"models/{source.name}")
 
 
 def test_a_trainer_is_told_which_files_it_lacks_and_why() -> None:
@@ -110,14 +110,16 @@ def test_files_directories_and_a_busy_database_that_arrive_are_not_reported(tmp_
         create(database, 9)
         create(database.with_name("small.db"), 1)
         written(fleet, "a", "models/best.pth", b"best")
-        put_directory(fleet, tmp_path / "few", 3)
-        put_directory(fleet, tmp_path / "many", 1_100)
+        put_directory(fleet, tmp_path / "few", 3, "model")
+        put_directory(fleet, tmp_path / "many", 1_100, "file")  # only a pin asks for a directory that can be a snapshot
         with Workers(database, 1, 0.2):
             for node in "bc":
+                fleet.ask("a", "pin", name="file/models/many", node=node)
                 wants(fleet, node, 5)
                 assert not synced(fleet, node)["left"]
                 root = tmp_path / "root" if is_shared else fleet.nodes[node].root
                 assert (root / "peers/a/games/play.db").exists()
+                assert any(root.rglob("models/many/1099.bin"))
                 (root / "models/blocked").touch()
             written(fleet, "a", "models/blocked/x.pth", b"x")  # once this is overdue, any other gap would be too
             for node in "bc":
