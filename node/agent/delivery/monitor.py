@@ -68,7 +68,7 @@ class Gap:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether users are told. Waiting does not help a file that does not fit."""
+        """Whether to report it. Waiting does not help a file that does not fit."""
         return self.seconds >= GRACE_SECONDS or self.why.code is Code.DISK_FULL
 
     def is_check_due(self, now: float) -> bool:
