@@ -112,10 +112,10 @@ class SnapshotRules:
         return [name for name in last.values() if position_of(name) == snapshot.position]
 
     def lacks_copy(self, head: Record, disk: LocalDisk) -> bool:
-        """Whether a manifest has no copy of a replaced machine's last promised snapshot, or of a later one."""
+        """Whether a manifest has no copy of a replaced machine's last replicated snapshot, or of a later one."""
         epoch = position_of(head.name).epoch
         line = (each for each in self.snapshots[head.name].lineage() if each.position.epoch == epoch)
-        last = next((each for each in line if each.promised), None)
+        last = next((each for each in line if self._was_replicated(each, head)), None)
         if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
             return False
         later = (each for each in self.snapshots.values() if last in each.lineage())
