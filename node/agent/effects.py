@@ -29,7 +29,8 @@ from protocol.effects import Report
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
 from protocol.names import is_composite
-from protocol.values import SNAPSHOT_MARK, Batch, Digest, NodeId, Record, Rows
+from protocol.replication.lineage import is_database
+from protocol.values import Batch, Digest, NodeId, Record, Rows
 from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
 
@@ -204,7 +205,7 @@ class EffectExecutor:
     def _refresh_databases(self, records: Iterable[Record]) -> None:
         """Update the plain files of the databases among these versions, whose content has arrived or was evicted."""
         for record in records:
-            if self.replicas is not None and SNAPSHOT_MARK in record.meta:
+            if self.replicas is not None and is_database(record):
                 for sharer in (record, *self.context.manifest.sharers(record.digest)):  # such as its kept copy
                     self.replicas.refresh_soon(sharer.name)
 

@@ -16,8 +16,8 @@ from node.ingest.found import Found
 from node.ingest.live import LiveStreams
 from node.ingest.sqlite import locks
 from node.live import marks
+from node.live.noted_files import NoUpdate
 from node.live.queries import open_snapshot
-from node.live.replica_files import NoUpdate
 from node.live.replicas import Replicas
 from node.runtime.context import AgentContext
 from node.streams.registry import Streams

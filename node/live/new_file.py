@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 from array import array
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from node.live import plain_file
+from node.live.replica_notes import ChangedByUserError
 from node.live.transactions import JournalTransaction
 from protocol.values import Digest
 from storage.blobstore.file_io import TEMP_FILE_FLAGS
@@ -55,9 +57,13 @@ class NewFile:
             content.omit([(positions.get(digest), pages) for digest, pages in self.written.items()])
         plain_file.write_runs(content.runs(), self.fd, self._stop)
         os.ftruncate(self.fd, content.size)
-        if content.description.content != SQLITE:
-            return None
-        return plain_file.checksum_of(JournalTransaction(self.path, self.fd), self._stop)
+        return self.checksum() if content.description.content == SQLITE else None
+
+    def checksum(self) -> int | None:
+        """Return the checksum of the database in this file, or None if it is no database."""
+        with suppress(ChangedByUserError):
+            return plain_file.checksum_of(JournalTransaction(self.path, self.fd), self._stop)
+        return None
 
     def _use_page_size(self, page_bytes: int) -> None:
         """Note the page size. If it has changed, the pages written so far are at wrong offsets and no longer count."""

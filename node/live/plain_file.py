@@ -11,7 +11,7 @@ import os
 import time
 from array import array
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 
 from node.ingest.pages import PageSet
@@ -79,7 +79,7 @@ def verified_checksum(database: Transaction, note: Note, stop: Stop) -> int:
         return note.checksum
     checksum = stable_checksum(database, stop)
     if checksum not in (note.checksum, note.next_checksum):
-        raise ChangedByUserError
+        raise ChangedByUserError(replace(note, checksum=checksum).finished(database.signature))
     return checksum
 
 

@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING
 
 from node.ingest.sqlite.snapshot import NotADatabaseError, SnapshotStoppedError, connect_at_rest, try_exclusive_use
 from node.live import marks
-from node.live.replica_files import NoUpdate, assembled
+from node.live.noted_files import NoUpdate
+from node.live.stored_pages import assembled, open_copy_of
 from protocol.values import Record, text_in
 from storage.blobstore.blobstore import BlobStore
 from storage.errors import FileGoneError, NoSpaceError
 from storage.segments.format import SQLITE
 
 if TYPE_CHECKING:
-    from storage.segments.assembly import Assembly
+    pass
 
 RESERVE_POLL_SECONDS = 0.01
 
@@ -61,25 +62,3 @@ def _without_updates(replica: Path, stop: Callable[[], bool]) -> Iterator[None]:
                 return
         time.sleep(RESERVE_POLL_SECONDS)
     raise SnapshotStoppedError("the search was cancelled")
-
-
-@contextmanager
-def open_copy_of(blobstore: BlobStore, assembly: Assembly, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
-    """Assemble a database in a temp file and open it for queries. The file is deleted at exit.
-
-    `spore find` needs this if the node has a snapshot's segments but no up-to-date replica, because SQLite reads only a
-    plain file.
-    """
-    if assembly.description.content != SQLITE:
-        raise NotADatabaseError
-    temp_file = blobstore.temp_file(assembly.size)
-    try:
-        with temp_file.open("xb") as file:
-            for block in assembly.blocks():
-                if stop():
-                    raise SnapshotStoppedError("the search was cancelled")
-                file.write(block)
-        with closing(connect_at_rest(temp_file, stop)) as connection:
-            yield connection
-    finally:
-        temp_file.unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from itertools import chain
 from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import quoted
 from node.ingest.sqlite.snapshot import connect_at_rest
-from node.live.queries import open_copy_of
+from node.live.stored_pages import open_copy_of
 from node.runtime.context import AgentContext
 from protocol.effects import CompareRows
 from protocol.errors import SporeError

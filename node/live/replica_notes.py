@@ -13,6 +13,9 @@ from node.host.atomic_files import replace_file
 from node.ingest.stability import log_identity
 from protocol.names import path_key
 
+NOTES_FOLDER = "live"  # below `.spore`
+_RELEASED_FIELDS = ("stream", "path", "content", "origin", "hlc", "inode", "size", "mtime_ns", "updating")
+
 
 class InUseError(Exception):
     """Another program's transaction prevents access to a replica for now. `reader` is its process id, if known."""
@@ -22,7 +25,10 @@ class InUseError(Exception):
 
 
 class ChangedByUserError(Exception):
-    """A replica no longer has the content that its note describes."""
+    """A replica no longer has the content that its note describes. `found` describes a database as it is now."""
+
+    def __init__(self, found: Note | None = None) -> None:
+        self.found = found
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +123,7 @@ class Notes:
         with self._lock:
             self._remember(note.stream, note)
             self._folder.mkdir(exist_ok=True)
-            replace_file(self._file(note.stream), json.dumps(asdict(note)).encode(), 0o644)
+            replace_file(self._file(note.stream), _encode(note), 0o644)
 
     def delete(self, stream: str) -> None:
         """Delete a note. Any file at its path then belongs to a user."""
@@ -136,7 +142,22 @@ class Notes:
             self.by_path[note.path] = note
 
 
+def _encode(note: Note) -> bytes:
+    """Return a note's JSON, from which release 0.5.0 can continue after a downgrade if the file is at rest.
+
+    That release rejects unknown fields. They are therefore nested in `counter`, which it overwrites in its next update.
+    """
+    fields = asdict(note)
+    if not (note.updating or note.wal_bytes):
+        released = {name: fields.pop(name) for name in _RELEASED_FIELDS}
+        fields = {**released, "counter": fields}
+    return json.dumps(fields).encode()
+
+
 def _read(file: Path) -> Note | None:
     with suppress(OSError, ValueError, TypeError):
-        return Note(**json.loads(file.read_bytes()))
+        fields = dict(json.loads(file.read_bytes()))
+        if isinstance(fields.get("counter"), dict):
+            fields.update(fields.pop("counter"))
+        return Note(**fields)
     return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
@@ -12,7 +13,8 @@ from typing import NamedTuple
 
 from node.live import marks
 from node.live.arrivals import Arrival, arriving, is_new_part
-from node.live.replica_files import NoUpdate, ReplicaFiles
+from node.live.noted_files import NoUpdate
+from node.live.replica_files import ReplicaFiles
 from node.live.replica_notes import Note
 from node.runtime.context import AgentContext
 from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, SWEEP_SECONDS, TICK_SECONDS, Assembler
@@ -22,9 +24,10 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import ReplicaDeleted
 from protocol.names import InvalidNameError, called, name_apart, plain_name
+from protocol.replication.lineage import is_database
 from protocol.retention import live_expiry
 from protocol.streams import pruning
-from protocol.values import SNAPSHOT_MARK, Place, Record, State
+from protocol.values import Place, Record, State
 from storage.errors import StoreError
 from storage.segments.format import SQLITE
 
@@ -108,7 +111,7 @@ class Replicas(Assembler):
 
     def _concerns(self, record: Record) -> bool:
         """Whether a new record may call for a first replica: it is a part or a snapshot of a live file."""
-        return is_new_part(record) or marks.is_paged(record) or SNAPSHOT_MARK in record.meta
+        return is_new_part(record) or marks.is_paged(record) or is_database(record)
 
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a name's replica. Return the seconds until the next attempt."""
@@ -202,14 +205,13 @@ class Replicas(Assembler):
         if records is None:
             return await self._in_thread(partial(self.files.verify, stream))
         newest = records[-1]
-        ordinary = None if stream in self.files.notes else self._ordinary_replica(stream)
+        ordinary = None if stream in self.files.notes else self._ordinary_replica(stream, replace(newest, name=stream))
         if ordinary is not None and marks.content_of(newest) == SQLITE:
             version, place = ordinary
-            is_intact = await self._in_thread(partial(self._is_intact, place))
-            if is_intact and version.order >= newest.order and place.path in self._candidate_paths(newest):
-                return self._context.store.root / place.path  # a finished database needs no second file
-            if is_intact:
-                await self._in_thread(partial(self.files.take_over, version, place))
+            if await self._in_thread(partial(self._is_intact, place)):
+                is_needed = version.order < newest.order or place.path not in self._candidate_paths(newest)
+                if not await self._in_thread(partial(self.files.take_over, version, place, is_needed=is_needed)):
+                    return NoUpdate.IN_USE if is_needed else self._context.store.root / place.path
         return await self._in_thread(self.updater(records))
 
     def _is_intact(self, place: Place) -> bool:
@@ -219,15 +221,19 @@ class Replicas(Assembler):
             blob.close()
         return blob is not None
 
-    def _ordinary_replica(self, name: str) -> tuple[Record, Place] | None:
+    def _ordinary_replica(self, name: str, successor: Record | None = None) -> tuple[Record, Place] | None:
         """Return the oldest version of a name whose stored copy is at the name's path, with that copy.
 
-        Releases up to 0.5.0 stored small databases in this way, and so does a kind without `snapshot` for a closed one.
+        Releases up to 0.5.0 stored small databases in this way, and a cluster-wide kind does so for a closed one. A
+        user's own file counts if `successor` may replace it, as with `handover`.
         """
+        core = self._context.core
         ending = "/" + name.partition("/")[2]
         for version in reversed(self._live_versions(name)):
-            for place in self._context.core.ctx.places(version.digest):
-                if place.published and not place.private and f"/{place.path}".endswith(ending):
+            for place in core.ctx.places(version.digest):
+                if place.private or not f"/{place.path}".endswith(ending):
+                    continue
+                if place.published or (successor and core.policy.publication(successor, [place.path]).path):
                     return version, place
         return None
 

@@ -172,10 +172,11 @@ class WalTransaction(Transaction):
         self.signature = Signature.of(self.path, os.fstat(self.fd))
 
     def finish(self, mtime_ns: int) -> None:
-        """Also move the WAL's pages into the file, as far as no reader still needs the old ones."""
+        """Also move the WAL's pages into the file. Moving only some would leave the file unsound for `cp`."""
         locks.unlock(self._index_fd, locks.WAL_WRITE)
-        with suppress(sqlite3.Error):  # the pages stay in the WAL
-            self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        if _within(BRIEF_SECONDS, self._wal.has_only_current_readers):
+            with suppress(sqlite3.Error):  # the pages stay in the WAL
+                self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         if self._take_write_lock() and self._wal.read_index().commits == self._wal.index.commits:
             self._set_time(mtime_ns, self.fd, self._wal_fd)
 
@@ -192,11 +193,17 @@ def begin(path: Path, *, is_shared: bool = False) -> Iterator[Transaction]:
             raise ChangedByUserError
         if not cleanup.enter_context(try_exclusive_use(status)):
             raise InUseError  # by a search of this process
-        _recover(path)
+        if not _recover(path):
+            raise InUseError
+        cleanup.callback(_recover, path)  # a read-only program could not roll back an update that has failed
         fd = cleanup.enter_context(opened(FileLayer(), path, READ_WRITE))
         has_wal = is_wal_mode(os.pread(fd, HEADER_BYTES, 0)) and os.path.lexists(f"{path}-wal")
         try:
-            yield WalTransaction(path, fd, cleanup) if has_wal and not is_shared else JournalTransaction(path, fd)
+            transaction = None
+            if has_wal and not is_shared:
+                with suppress(InUseError):  # a writer that has not written yet still lets us verify the file
+                    transaction = WalTransaction(path, fd, cleanup)
+            yield transaction or JournalTransaction(path, fd)
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_BUSY:
                 raise InUseError from error
@@ -205,13 +212,12 @@ def begin(path: Path, *, is_shared: bool = False) -> Iterator[Transaction]:
             raise ChangedByUserError from error
 
 
-def _recover(path: Path) -> None:
-    """Let SQLite roll back a transaction that a crash has interrupted. Raise InUseError if its writer is alive."""
+def _recover(path: Path) -> bool:
+    """Let SQLite roll back an interrupted transaction. Return False if a journal stays because its writer is alive."""
     if _has_active_journal(path):
         with suppress(sqlite3.Error), closing(_connect(path)) as connection:
             connection.execute("PRAGMA schema_version").fetchall()
-        if _has_active_journal(path):
-            raise InUseError
+    return not _has_active_journal(path)
 
 
 def _has_active_journal(path: Path) -> bool:

@@ -15,7 +15,8 @@ from array import array
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from node.ingest.sqlite import wal_format
+from node.ingest.sqlite import locks, wal_format
+from node.ingest.sqlite.locks import LockRange
 from node.ingest.sqlite.wal_format import FRAME_HEADER_BYTES, HEADER_BYTES, VERSION, WORD_MASK
 from storage.errors import StoreError
 from storage.files import FileLayer
@@ -26,6 +27,9 @@ BLOCK_FRAMES = 4_096
 HEADER_WORDS = 34  # the index header takes this many entries of the first block's array
 HASH_SLOTS = 8_192
 HASH_FACTOR = 383
+READERS = 5  # slots, each with a lock and the number of frames that its readers see (walformat.html, section 2.1.3)
+READ_MARKS_AT = 100
+READ_LOCKS_AT = 123
 _INDEX_FIELDS = struct.Struct("=IIIBBHIIII8s")
 _INDEX_HEADER_BYTES = _INDEX_FIELDS.size + 8  # with its checksum
 
@@ -85,6 +89,12 @@ class WalWriter:
         if frame is None:
             return b""
         return os.pread(self._wal_fd, self._page_bytes, self._offset(frame) + FRAME_HEADER_BYTES)
+
+    def has_only_current_readers(self) -> bool:
+        """Whether every reader sees the last commit, so that a checkpoint can move all frames into the database."""
+        marks = struct.unpack(f"={READERS}I", os.pread(self._index_fd, 4 * READERS, READ_MARKS_AT))
+        outdated = (slot for slot, frames in enumerate(marks) if frames < self.index.frames)
+        return not any(locks.is_known_locked(self._index_fd, LockRange(READ_LOCKS_AT + slot, 1)) for slot in outdated)
 
     def commit(self, pages: Iterable[tuple[int, bytes]], count: int, file_pages: int) -> None:
         """Append `count` pages as one transaction, after which the database has `file_pages` pages."""

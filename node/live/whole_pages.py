@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from node.ingest.sqlite.header import FORMAT_VERSIONS, HEADER_BYTES, page_bytes_of
+from node.ingest.sqlite.header import HEADER_BYTES, page_bytes_of
 from storage.blobstore.blobs import Blob
 from storage.segments.format import PAGE_SIZES, SQLITE, Description, SegmentError
 
@@ -29,9 +29,6 @@ class WholePages:
         return content
 
     def runs(self) -> Iterator[tuple[int, bytearray]]:
-        """Yield pairs of an offset and consecutive pages. The header says that the database has a rollback journal."""
+        """Yield pairs of an offset and consecutive pages."""
         for offset in range(0, self.size, RUN_BYTES):
-            content = self._read(offset, min(RUN_BYTES, self.size - offset))
-            if offset == 0:
-                content[FORMAT_VERSIONS] = b"\1\1"
-            yield offset, content
+            yield offset, self._read(offset, min(RUN_BYTES, self.size - offset))

@@ -17,7 +17,8 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Reason, SporeError, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called
-from protocol.values import SNAPSHOT_MARK, Batch, Record
+from protocol.replication.lineage import is_database
+from protocol.values import Batch, Record
 
 HELD_SECONDS = 5.0  # between updates on a holder that does not want the replica itself
 TICK_SECONDS = 0.25
@@ -86,7 +87,7 @@ class Assembler(ABC):
         cleanups = self._context.core.policy.cleanups
         for batch in batches:
             for record in batch.rows.records:
-                if not (built or record.name.startswith("spore") or SNAPSHOT_MARK in record.meta):
+                if not (built or record.name.startswith("spore") or is_database(record)):
                     continue  # most records, on most nodes
                 stream = (retired_epoch(record.name) or (called(record.name),))[0]
                 if stream in built or self._concerns(record):

@@ -21,6 +21,7 @@ from node.config.errors import StartupError
 from node.config.local_host import root_of
 from node.directories.replica_notes import assembled_paths
 from node.ipc.errors import EXIT_USAGE, CommandError
+from node.live.replica_notes import NOTES_FOLDER, Notes
 from node.workflows.errors import usage_errors
 from node.workflows.offline_views import manifest_view
 from protocol.collector.entries import GROUP_DIGITS, TrashEntry, group_prefix
@@ -117,7 +118,9 @@ def measure(directory: Path) -> DiskUsage:
     with usage_errors(ConfigError, StartupError):
         fleet = load_fleet(directory / HOSTS_FILE_NAME)
         root = (root_of(fleet.host(node), directory) if node else directory / "files").resolve()
-    replicas |= assembled_paths(root / OWN_FOLDER)
+    notes = Notes(root / OWN_FOLDER / NOTES_FOLDER)
+    notes.load()
+    replicas.update(notes.by_path, assembled_paths(root / OWN_FOLDER))
     tally = _Tally()
     tally.add_tree(root, lambda path: _in_root(path, replicas), root / OWN_FOLDER)
     tally.add_tree(root / OWN_FOLDER, _in_store, directory)

@@ -95,6 +95,12 @@ def _is_snapshot(record: Record) -> bool:
     return is_index(record.name) and record.kind != WATCH_KIND and bool(text_in(record.meta, PAGES))
 
 
+def is_database(record: Record) -> bool:
+    """Whether a record is a whole version of a database: a snapshot, or a closed file whose rows were sampled."""
+    has_sample = bool(text_in(record.meta, NOTE)) and not is_composite(record.name)
+    return has_sample or SNAPSHOT_MARK in record.meta
+
+
 def is_per_node_file(ctx: Context, name: str) -> bool:
     kind = ctx.kind(name)
     return kind is not None and kind.namespace == "node" and not is_folder(name)
@@ -187,8 +193,7 @@ class Lineages:
     def _needs_session(self, record: Record) -> bool:
         if is_composite(record.name):
             return _is_snapshot(record)
-        is_database = SNAPSHOT_MARK in record.meta or bool(text_in(record.meta, NOTE))
-        return is_database or is_per_node_file(self.ctx, record.name)
+        return is_database(record) or is_per_node_file(self.ctx, record.name)
 
     def _earlier_states(self, name: str) -> list[Record]:
         """Return the states that a new one may succeed. A busy stream's snapshots are read only once per session."""

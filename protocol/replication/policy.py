@@ -22,6 +22,7 @@ from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues, is_delivered
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import is_root_peers_file
+from protocol.replication.lineage import is_database, is_per_node_file
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import names_removed
 from protocol.replication.retirements import Retirements
@@ -192,12 +193,14 @@ class Policy:
         """Whether a whole version is stored privately, while the agent keeps a separate plain file of it up to date.
 
         That holds for another writer's database, because even a program that only reads one may write to its file.
-        The exception is a cluster-wide name on a shared root, whose other nodes would ingest an assembled file.
+        A cluster-wide name stays an ordinary file if it was stored as one. So it does on a shared root, whose other
+        nodes would ingest an assembled file.
         """
-        if SNAPSHOT_MARK not in record.meta or self.ctx.writer(record.origin) == self.ctx.writer(self.ctx.node):
+        if not is_database(record) or self.ctx.writer(record.origin) == self.ctx.writer(self.ctx.node):
             return False
-        kind = self.ctx.kind(record.name)
-        return kind is not None and (kind.namespace == "node" or not self.ctx.host.nfs_group)
+        if is_per_node_file(self.ctx, record.name):
+            return True
+        return SNAPSHOT_MARK in record.meta and not self.ctx.host.nfs_group
 
     def plain_path(self, record: Record) -> str:
         """Return the path at which programs on this node expect the file of a version or a snapshot.

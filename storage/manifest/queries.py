@@ -20,6 +20,7 @@ import aiosqlite
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, PART_KIND, PEERS_FOLDER, folder_name, is_folder
 from protocol.replication.conflicts import UNTIL
+from protocol.replication.lineage import NOTE
 from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, SNAPSHOT_MARK, Digest, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
@@ -68,8 +69,9 @@ _HELD_FOR_OTHERS = (
     f"(SELECT 1 FROM records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0 AND r.origin = ?) "
     "GROUP BY p.digest)"
 )
-_HELD_DATABASES = (  # searches the MessagePack bytes for the mark
-    f"SELECT DISTINCT name FROM records AS r WHERE state = 0 AND instr(meta, X'{pack_value(SNAPSHOT_MARK).hex()}') "
+_HELD_DATABASES = (  # searches the MessagePack bytes for the fields of `lineage.is_database`
+    f"SELECT DISTINCT name FROM records AS r WHERE state = 0 AND name NOT GLOB '{INDEX_KIND}/*' "
+    f"AND (instr(meta, X'{pack_value(SNAPSHOT_MARK).hex()}') OR instr(meta, X'{pack_value(NOTE).hex()}')) "
     "AND EXISTS (SELECT 1 FROM places AS p WHERE p.digest = r.digest)"
 )
 _SIBLINGS = (  # searches the MessagePack bytes for the field's key

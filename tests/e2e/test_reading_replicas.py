@@ -61,3 +61,24 @@ def test_the_nodes_of_a_shared_root_update_one_file_in_turn(tmp_path):
             writer.run(PLAY)
             reads(fleet, reader, games, closes=True)
         assert list(tmp_path.rglob("*.db")) == [reader.path]
+
+
+def test_databases_that_were_stored_as_closed_files_follow_their_later_changes(tmp_path):
+    kinds = {"study": {"paths": ["study.db"], "namespace": "node"}, "run": {"paths": ["run.db"], "handover": True}}
+    with running({"a": {}, "b": {}}, {"kinds": kinds}, min_copies=1) as fleet, program(tmp_path / "new.db") as user:
+        first, second = fleet.nodes["a"].root, fleet.nodes["b"].root
+        for name in ("study.db", "run.db"):
+            user.run(f"{PLAY}; PRAGMA journal_mode=DELETE")
+            user.run("close")
+            user.path.rename(first / name)
+        user.path = second / "peers/a/study.db"
+        reads(fleet, user, 1, closes=True)
+        fleet.until((second / "run.db").exists, "b has the run", GENEROUS_SECONDS)
+        for path in (first / "study.db", second / "run.db"):
+            user.path = path
+            user.run(f"PRAGMA busy_timeout=30000; {PLAY}")
+        fleet.until(lambda: list(first.glob(".spore/live/*.json")), "a has handed its file over", GENEROUS_SECONDS)
+        for path in (second / "peers/a/study.db", first / "run.db"):
+            user.path = path
+            reads(fleet, user, 2)
+        assert [len(list(root.rglob("*.db"))) for root in (first, second)] == [2, 2]

@@ -47,7 +47,7 @@ ALLOWED = {
     "remove a second name or an assembled copy of stored content": """
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
         node/api/handlers/conflict.py:1 node/directories/replica_trees.py:1 node/directories/replicas.py:1
-        node/live/transactions.py:2 node/live/replica_files.py:2
+        node/live/transactions.py:2 node/live/noted_files.py:2
     """,
     "remove a temporary directory, or a damaged one that an intact copy replaces": """
         storage/blobstore/folder_ingest.py:5 storage/blobstore/folder_publication.py:4
@@ -59,7 +59,8 @@ ALLOWED = {
         storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
         node/api/handlers/get.py:1 node/backup/streams/downloads.py:1 node/backup/streams/plain_files.py:2
         node/backup/streams/targets.py:1 node/host/atomic_files.py:2 node/live/capture.py:1 node/live/new_file.py:1
-        node/live/queries.py:1 node/live/renamed.py:1 node/transports/rsync_export.py:2 node/transports/scratch.py:2
+        node/live/stored_pages.py:1 node/live/renamed.py:1
+        node/transports/rsync_export.py:2 node/transports/scratch.py:2
         node/watch/database_copy.py:1
     """,
     "remove the agent's own state": """

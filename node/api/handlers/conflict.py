@@ -24,7 +24,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.effects import INLINE_BYTES_MAX
 from protocol.errors import Code, reason_of
-from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
+from protocol.names import PEERS_FOLDER, beside_path, is_folder_path, is_hidden, kind_in, name_apart
 from protocol.replication.control_records import pin_name
 from protocol.values import CONFLICT_OF, Place, Record
 from storage.blobstore.leases import OpenState
@@ -58,7 +58,9 @@ class ConflictHandler:
     async def _behind(self) -> list[str]:
         """List the paths where a user's file differs from the newest version, which is then stored under `peers/`."""
         kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
-        behind: list[str] = []
+        notes = list(self.agent.live.replicas.files.notes.values())
+        displaced = (note for note in notes if note.path == beside_path(note.stream) and kind_in(note.stream) in kinds)
+        behind = await asyncio.to_thread(self._occupied, [note.stream.partition("/")[2] for note in displaced])
         for kind in kinds:
             folder = f"{PEERS_FOLDER}/{kind}/"
             if not any(place.path.startswith(folder) for place in await self.agent.manifest.queries.places(folder, 1)):
@@ -71,6 +73,9 @@ class ConflictHandler:
     def _taken(self, folder: str, places: list[Place]) -> list[str]:
         """For files stored under `peers/`, return their normal paths that another file occupies. Runs in a thread."""
         paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
+        return self._occupied(paths)
+
+    def _occupied(self, paths: list[str]) -> list[str]:
         return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
 
     def _is_newest(self, place: Place) -> bool:

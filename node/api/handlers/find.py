@@ -20,7 +20,7 @@ from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.live import marks
-from node.live.queries import open_copy_of
+from node.live.stored_pages import open_copy_of
 from protocol.clock import modified_ns
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_folder, kind_in

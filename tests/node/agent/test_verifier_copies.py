@@ -24,7 +24,7 @@ PART = record_of(b"part", part_name("watch/run", Position("0" * 16, 0)))
 def context_of(bench):
     context = Mock(store=bench.store, blobstore=bench.blobstore, in_thread=asyncio.to_thread)
     context.store_monitor.unless_hanging = lambda check, default: check()
-    context.ingestor.live.has_assembled.return_value = False
+    context.ingestor.live.is_replica.return_value = False
     context.manifest.thread_catalog.placed_in.return_value = set()
     return context
 

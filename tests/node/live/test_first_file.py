@@ -46,6 +46,7 @@ class Holder:
         self.store: Any = MemoryStore(self.staging)
         self.store.store = SimpleNamespace(root=folder, own=folder, shared=False)
         self.store.space = SimpleNamespace(can_spare=lambda size: self.has_space)
+        self.store.space.make_room_for_file = self.store.space.can_spare
         self.store.place_at = lambda path: None
         self.context = SimpleNamespace(node="alpha", core=self.bench.core, fleet=self.bench.fleet, now_ms=lambda: NOW)
         self.context.blobstore, self.context.store = self.store, self.store.store

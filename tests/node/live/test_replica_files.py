@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
-from node.ingest.sqlite.snapshot import SnapshotStoppedError
+from node.ingest.sqlite.snapshot import SnapshotStoppedError, connect_at_rest
 from node.ingest.sqlite.source import DatabaseSource
 from node.live import marks, occupied_paths, plain_file, replica_files, transactions, wal_writer
+from node.live.noted_files import NoUpdate
 from node.live.queries import open_snapshot
-from node.live.replica_files import NoUpdate, ReplicaFiles
+from node.live.replica_files import ReplicaFiles
 from protocol.composites import Position, index_name
 from protocol.fleet import Fleet, Kind
 from protocol.values import MODIFIED, SNAPSHOT_MARK, Record
@@ -53,7 +54,7 @@ class Holder:
         self.copy = Replicator(DatabaseSource(str(writer.path)), root.parent)
         self.blobstore = self.copy.store
         self.blobstore.store = SimpleNamespace(root=root, own=root / ".spore", shared=False, present=lambda files: True)
-        self.blobstore.space = SimpleNamespace(can_spare=lambda size: True)
+        self.blobstore.space = SimpleNamespace(can_spare=lambda size: True, make_room_for_file=lambda size: True)
         self.blobstore.place_at = lambda path: None
         self.restart()
 
@@ -116,6 +117,8 @@ def test_readers_in_wal_mode_get_every_update_and_scans_keep_their_snapshot(hold
         assert holder.update(random.choice(changes), whole=random.random() < 0.2) == holder.path
         assert holder.path.stat().st_mtime_ns == WRITTEN_NS + holder.number
         assert holder.is_current(random.choice([0, 9]))
+        with closing(connect_at_rest(holder.path)) as without_wal:  # as `cp` sees it
+            assert without_wal.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         connection = random.choice([1, 2, 3])
         if connection in scans:
             assert holder.reader.run("PRAGMA shrink_memory", connection) == []
@@ -220,6 +223,38 @@ def test_an_edited_file_is_neither_updated_nor_removed(holder, reading, edit):
     assert holder.reader.run("dump") == theirs
 
 
+@pytest.mark.parametrize("upkeep", ["ANALYZE", "CREATE TABLE scratch(x); DROP TABLE scratch", "ANALYZE; VACUUM"])
+@pytest.mark.parametrize("reading", ["SELECT 1", WAL])
+def test_a_write_that_changes_no_data_is_no_edit(holder, reading, upkeep):
+    holder.reader.run(f"{reading}; {upkeep}")
+    assert holder.files.recognizes(PATH)
+    assert holder.update() == holder.path
+    assert holder.is_current(0)
+
+
+def test_an_open_transaction_is_no_edit_but_keeps_the_file_from_being_removed(holder):
+    holder.reader.run(f"{WAL}; BEGIN IMMEDIATE")
+    assert holder.files.recognizes(PATH)
+    assert holder.files.remove(STREAM, to_trash=False) is NoUpdate.IN_USE
+    holder.reader.run(f"{EDIT}; COMMIT")
+    assert holder.files.remove(STREAM, to_trash=False) is NoUpdate.CHANGED_BY_USER
+
+
+def test_an_update_waits_a_while_for_a_program_that_takes_no_locks(holder, monkeypatch):
+    with holder.path.open("rb"):
+        assert holder.update() is NoUpdate.IN_USE
+        monkeypatch.setattr(occupied_paths, "COPY_SECONDS_MAX", 0)
+        assert holder.update() == holder.path
+
+
+def test_a_users_hard_link_keeps_its_rows(holder, tmp_path):
+    (tmp_path / "frozen.db").hardlink_to(holder.path)
+    before = holder.writer.run("dump")
+    assert holder.update() == holder.path
+    assert holder.is_current()
+    assert dump_of(tmp_path / "frozen.db") == before
+
+
 def test_a_rolled_back_transaction_is_no_edit(holder):
     holder.reader.run(f"{WAL}; PRAGMA cache_size=5; BEGIN; {fill(300)}")
     assert holder.update() is NoUpdate.IN_USE
@@ -264,6 +299,7 @@ def test_a_commit_after_an_interrupted_update_makes_the_file_the_users(holder, m
         patched.setattr(*step, crash)
         with pytest.raises(SnapshotStoppedError):
             holder.files.update(records, [PATH])
+    assert not Path(f"{holder.path}-journal").exists()
     was_committed = step[1] in ("_note_for", "finish")
     assert holder.reader.run("dump") == (holder.writer.run("dump") if was_committed else before)
     theirs = holder.commit_as_user() if taken_over else None
@@ -279,6 +315,7 @@ def test_the_note_of_an_earlier_release_still_identifies_its_file(holder, updati
     (file,) = holder.blobstore.store.own.glob("live/*.json")
     note = json.loads(file.read_text())
     released = {key: note[key] for key in ("stream", "path", "content", "origin", "hlc", "inode", "size", "mtime_ns")}
+    assert note.keys() == {*released, "updating", "counter"}, "that release rejects other fields after a downgrade"
     counter = int.from_bytes(holder.path.read_bytes()[24:28])
     file.write_text(json.dumps({**released, "updating": updating, "counter": counter, "size_max": 0}))
     theirs = holder.commit_as_user() if edited else None
@@ -332,15 +369,15 @@ def test_a_migrated_file_in_a_replicas_directory_is_set_aside_once_it_is_closed(
 
 
 def test_a_commit_just_before_an_update_is_not_overwritten(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    assembled, theirs = replica_files.assembled, []
+    assembled, theirs = replica_files.content_of, []
 
     def after_commit(*arguments: Any, **options: Any) -> Any:
         theirs.append(holder.commit_as_user())
         return assembled(*arguments, **options)
 
-    monkeypatch.setattr(replica_files, "assembled", after_commit)
+    monkeypatch.setattr(replica_files, "content_of", after_commit)
     assert holder.update() is NoUpdate.CHANGED_BY_USER
-    monkeypatch.setattr(replica_files, "assembled", assembled)
+    monkeypatch.setattr(replica_files, "content_of", assembled)
     assert holder.update() is NoUpdate.NO_FREE_PATH
     assert [dump_of(holder.path)] == theirs
 

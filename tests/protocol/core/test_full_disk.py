@@ -93,6 +93,7 @@ def test_the_driver_unlinks_a_held_file_and_reports_it_as_withdrawn(tmp_path: Pa
     held = blobstore.place_at(path)
     assert held is not None
     ctx = SimpleNamespace(blobstore=blobstore, in_thread=asyncio.to_thread, post=posted.append, report=posted.append)
+    ctx.manifest = SimpleNamespace(sharers=lambda digest: ())
     asyncio.run(EffectExecutor(ctx)._unlink(f.Unlink((held,), why=DISK_FULL)))
     assert (posted, blobstore.held()) == ([e.Withdrawn(held, DISK_FULL)], ())
 
