@@ -34,6 +34,8 @@ ARRIVING_MAX = 50_000  # digests being received: about `INCOMING_MAX` full offer
 ASK_COUNT = 500  # small artifacts per upload request
 ANSWERS_PER_PEER = 4  # such batches in flight from one holder, so that fsyncs overlap with transfers
 EXAMINED_MAX = 2_000  # wanted artifacts examined per event: 30 ms of work
+# A holder ignores a request that it cannot serve at once, for example before it has heard of its root peer's copy.
+ASK_AGAIN_MS = 3_000  # the next holder is asked after this time, which grows with each attempt
 ASK_MS = 60_000  # an UploadRequest unanswered for this long was lost
 PULLED_BYTES_MAX = 1 << 46  # 64 TiB: above this, a `Pieces` message would be too large
 RETRY_MS = 5_000  # a failed fetch is tried again after this, from other holders first
@@ -326,7 +328,7 @@ class Inbound:
                 if len(batch) < ASK_COUNT and answering[source] < ANSWERS_PER_PEER:
                     batch.append(digest)
                     wanted.tries += 1
-                    self._asked[digest] = (source, now + ASK_MS)
+                    self._asked[digest] = (source, now + min(ASK_MS, ASK_AGAIN_MS * wanted.tries))
             elif running < self.ctx.routing.max_concurrent_syncs and len(self.incoming) < INCOMING_MAX:
                 running += 1
                 self._begin_fetch(wanted.record, 0, wanted.offered_by)

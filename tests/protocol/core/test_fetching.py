@@ -11,7 +11,7 @@ from protocol import messages as m
 from protocol.fleet import Host, Kind
 from protocol.gossip.anti_entropy import BACKLOG_GAP_MS
 from protocol.replication.control_records import pin_name
-from protocol.transfers.inbound import ASK_COUNT, ASK_MS, RETRY_MS
+from protocol.transfers.inbound import ASK_AGAIN_MS, ASK_COUNT, ASK_MS, RETRY_MS
 from protocol.transfers.inbound_state import PUSH_GRACE_MS
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import NO_DIGEST, OfferItem, Record, Rows
@@ -175,6 +175,13 @@ def test_small_artifacts_are_requested_in_batches_and_again_only_after_a_timeout
     assert [len(ask.digests) for _, ask in sent(alpha.tick(), m.UploadRequest)] == [7]
     assert sent(alpha.tick(), m.UploadRequest) == []
     assert [len(ask.digests) for _, ask in sent(alpha.tick(ASK_MS), m.UploadRequest)] == [ASK_COUNT]
+
+
+def test_a_holder_that_ignores_a_request_delays_a_model_by_seconds() -> None:
+    alpha = ready("beta", "gamma")
+    alpha.told("beta", record("model/a", 5), holding("beta", 5), holding("gamma", 5))
+    effects = alpha.tick(PUSH_GRACE_MS) + alpha.tick(ASK_AGAIN_MS)
+    assert sorted(node for node, _ in sent(effects, m.UploadRequest)) == ["beta", "gamma"]
 
 
 def test_a_large_artifact_is_pulled_piece_by_piece_from_every_live_holder() -> None:
