@@ -83,6 +83,16 @@ class DeletedReplicas:
         elif is_index(record.name) and self.cleanups.through(artifact_name(record.name)):
             self.cleanups.forget_snapshots()
             self._fetch_snapshot(record)
+        elif self.cleanups.exist and self._keeps_deleted_state(record):
+            self.note(artifact_name(record.name), record.hlc)
+
+    def _keeps_deleted_state(self, record: Record) -> bool:
+        """Whether a new kept copy would deliver exactly the version or snapshot whose replica the user deleted."""
+        name = artifact_name(record.name)
+        original = name.rpartition("~")[0] if is_index(record.name) else record.conflict_of
+        if not original or self.cleanups.through(original) != record.hlc:
+            return False
+        return self.cleanups.record_of(name) is None and self.policy.wants(record)
 
     def _deliver(self, name: str) -> None:
         for version in standing(self.ctx.versions(name))[:1]:

@@ -198,3 +198,16 @@ def test_a_label_is_a_utc_time_and_gives_a_valid_name_whatever_a_record_states()
         session[random.randrange(len(session))] = random.choice(("/../", "\n", "7", "", "é" * 200))
         label = kept_label(record(NAME, 1, meta=((SESSION, "".join(session)),)))
         assert check_name(name_apart(NAME, label)).count("/") == NAME.count("/")
+
+
+@pytest.mark.parametrize("played_on", [False, True])
+@pytest.mark.parametrize("form", FORMS)
+def test_a_state_whose_replica_was_deleted_does_not_return_as_a_copy(form: str, played_on: bool) -> None:
+    beta = machine("old")
+    old = [write(beta, form, number) for number in range(1, 2 + played_on)]
+    alpha = trainer(*old)
+    alpha.done(e.ReplicaDeleted(NAME, old[0].hlc))
+    alpha.told("gamma", write(machine("new", 5), form, 3))
+    alpha.tick()
+    assert keeps(alpha, old[-1])
+    assert alpha.core.policy.wants(kept(alpha)[0]) == played_on
