@@ -179,7 +179,7 @@ class Lineages:
             return record  # these have one version, and their stream orders them
         if record.hlc >= SCANNED_MAX:
             self._first_hlc = self._first_hlc or record.hlc
-        states = self._earlier_states(artifact_name(record.name)) if has_session else versions
+        states = self._earlier_states(record) if has_session else versions
         with_lineage = (state for state in states if session_of(state) or not is_index(state.name))
         chain = next(filter(self.knows, with_lineage), None)
         fields = {LINEAGE: self._own if chain is None else text_in(chain.meta, LINEAGE)}
@@ -195,9 +195,13 @@ class Lineages:
             return _is_snapshot(record)
         return is_database(record) or is_per_node_file(self.ctx, record.name)
 
-    def _earlier_states(self, name: str) -> list[Record]:
+    def _earlier_states(self, record: Record) -> list[Record]:
         """Return the states that a new one may succeed. A busy stream's snapshots are read only once per session."""
-        return [self._newest[name]] if name in self._newest else states_of(self.ctx, name)
+        name = artifact_name(record.name)
+        if name in self._newest:
+            return [self._newest[name]]
+        uncommitted = filter(_is_snapshot, self.ctx.unlogged_records() if is_database(record) else ())
+        return [index for index in uncommitted if called(index.name) == name] or states_of(self.ctx, name)
 
     def knows(self, version: Record) -> bool:
         """Whether this machine's file succeeds a state: its disk wrote that state, or has had the same content."""

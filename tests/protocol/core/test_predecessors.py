@@ -211,3 +211,11 @@ def test_a_state_whose_replica_was_deleted_does_not_return_as_a_copy(form: str, 
     alpha.tick()
     assert keeps(alpha, old[-1])
     assert alpha.core.policy.wants(kept(alpha)[0]) == played_on
+
+
+def test_a_whole_version_continues_a_first_snapshot_that_is_still_being_committed() -> None:
+    beta = machine("old")
+    name = index_name(NAME, Position("0" * 16, 0))
+    beta.handle(beta.put(name, 1, watched=False, meta=(("pages", "sqlite"), (NEEDS, ""))))
+    write(beta, "database", 2)
+    assert keeps(trainer(*states_of(beta.core.ctx, NAME)))
