@@ -26,6 +26,7 @@ LINK_MARK = ("link", "file")  # in a record's meta: at its origin, its path is a
 OPEN_MARK = ("open", "file")  # likewise: at its origin, the file was still being written
 CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
 ROTATED_MARK = ("rotated", 1)  # likewise: the user has the original elsewhere, so the origin may evict its copy
+NEW_FILE = "new"  # a meta field of a name's first version: see `user_files.identity_of`
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 LANE, JOB_NODES = "lane", "job_nodes"  # meta fields of a multi-host checkpoint's records: see placement/lanes.py

@@ -7,7 +7,8 @@ The name itself is no evidence. It is deleted if all of these hold:
 - Each version and snapshot is empty, or a durable one of the final name has its digest or, for a database, its rows.
 - The name is not pinned, broadcast or held.
 
-The evidence is only in memory, so after a restart the name stays. The tombstone spares users' files.
+A restart loses those observations. A first version therefore states its file's identity, and until it is `NEW_MS` old,
+the next agent takes it as a rename if that file is at exactly one other path. The tombstone spares users' files.
 """
 
 from __future__ import annotations
@@ -17,18 +18,20 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from protocol.clock import SCANNED_MAX
+from protocol.clock import SCANNED_MAX, age_ms
 from protocol.composites import artifact_name, is_index, parent_of, position_of
 from protocol.effects import CompareRows
 from protocol.events import Renamed, RowsContained
 from protocol.gossip.capabilities import STREAMS, Capabilities
-from protocol.names import is_composite, kind_in
+from protocol.names import is_composite, kind_in, publishable
 from protocol.replication.acceptance import Acceptance
+from protocol.replication.lineage import is_per_node_file
 from protocol.replication.removals import standing
 from protocol.replication.retirements import is_held_version
+from protocol.replication.user_files import identity_of
 from protocol.streams.pruning import delete_stream
 from protocol.streams.view import StreamView
-from protocol.values import RENAMED_MARK, SNAPSHOT_MARK, SPACE_MARK, STREAMED_MARK, Digest, Hlc, Record
+from protocol.values import NEW_FILE, RENAMED_MARK, SNAPSHOT_MARK, SPACE_MARK, STREAMED_MARK, Digest, Hlc, Record
 
 NEW_MS = 600_000  # an export checks its file for seconds or minutes; other programs may rely on an older name
 VACANT_MS = 4_000  # a rotation has begun to write the old path again by then, so its readers never miss the file
@@ -67,6 +70,38 @@ class TemporaryNames:
         self.capabilities = capabilities
         self._created: OrderedDict[str, Creation] = OrderedDict()  # the oldest first
         self._renames: OrderedDict[str, Rename] = OrderedDict()  # by the old name, in the order of their next check
+        self._inherited: OrderedDict[str, Record] = OrderedDict()  # recent first versions from before the start
+        self._booted_hlc: Hlc = 0
+
+    def boot(self) -> None:
+        self._booted_hlc = self.ctx.clock.last
+
+    def on_swept(self, record: Record) -> None:
+        """Remember a new name whose rename this agent may not have seen."""
+        if record.origin != self.ctx.node or record.hlc > self._booted_hlc or not self._is_new(record):
+            return
+        if NEW_FILE in dict(record.meta) and not record.conflict_of and len(self._inherited) < NAMES_MAX:
+            self._inherited[record.name] = record
+
+    def _is_new(self, record: Record) -> bool:
+        return age_ms(record.hlc, self.ctx.now_ms) <= NEW_MS
+
+    def _recover_rename(self, first: Record) -> None:
+        """Note a rename if the manifest lists the file of a first version only under a later name."""
+        ctx = self.ctx
+        if not publishable(first.name, ctx.node, is_per_node_file(ctx, first.name)):
+            return  # its kind has changed
+        visible = (place for place in ctx.places(first.digest) if not (place.private or place.published))
+        paths = [place.path for place in visible if (NEW_FILE, identity_of(place)) in first.meta]
+        old_path = ctx.fleet.path_of(first.name, ctx.node, ctx.node)
+        if len(paths) != 1 or ctx.place(old_path) is not None:
+            return
+        final = ctx.current(first.name.removesuffix(old_path) + paths[0])
+        if final is not None and final.hlc > first.hlc and first.name not in self._renames:
+            self.on_renamed(Renamed(first.name, final.name))
+        if rename := self._renames.get(first.name):
+            oldest = standing(ctx.versions(first.name))[-1]  # an empty version may precede it
+            rename.creation = Creation(oldest.hlc, ctx.now_ms, first.digest)
 
     def on_accepted(self, record: Record) -> None:
         """Remember a name that begins with this record. A file from the first scan has an unknown history."""
@@ -96,6 +131,11 @@ class TemporaryNames:
     def tick(self) -> None:
         while self._created and self.ctx.now_ms - next(iter(self._created.values())).at_ms > NEW_MS:
             self._created.popitem(last=False)
+        for name in list(islice(self._inherited, CHECKS_PER_TICK)):
+            first = self._inherited.pop(name)
+            if self._is_new(first) and self.ctx.current(name) == first:
+                self._inherited[name] = first
+                self._recover_rename(first)
         for name in list(islice(self._renames, CHECKS_PER_TICK)):
             rename = self._renames.pop(name)
             if not self._settle(name, rename) and self.ctx.now_ms - rename.at_ms < WAIT_MS_MAX:

@@ -31,13 +31,14 @@ from protocol.replication.pending import PendingReplication, ReplicationBacklog,
 from protocol.replication.removals import recorded_again, standing
 from protocol.replication.save_times import with_save_time
 from protocol.replication.series import Series
-from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.replication.user_files import IN_ROOT_MARK, identity_of
 from protocol.values import (
     COPIES_ASKED,
     DELETED_BYTES,
     DELETED_ORIGIN,
     DELETED_STAMP,
     MODIFIED,
+    NEW_FILE,
     NO_DIGEST,
     SPACE_MARK,
     STREAMED_MARK,
@@ -280,7 +281,7 @@ class Acceptance:
 
     def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
         modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
-        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified)))
+        meta = _within_wire_limits(sorted((*put.meta, *self._waited_for(put), *modified, *_new_file(put, versions))))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         if not is_composite(put.name):
             record = with_save_time(self.ctx, record)
@@ -644,6 +645,14 @@ def _not_found(name: str) -> Reason:
 def _has_file(put: Put) -> bool:
     """Whether a put's data is in a file of ours. A symlink does not count."""
     return any(place.digest == put.digest for place in _places(put))
+
+
+def _new_file(put: Put, versions: list[Record]) -> tuple[tuple[str, int], ...]:
+    """Return the metadata by which `temporary_names` recognizes the renamed file of a new name after a restart."""
+    if put.place is None or put.place.digest != put.digest or not put.name.endswith(f"/{put.place.path}"):
+        return ()  # for example a symlink or a directory
+    has_history = any(version.size or NEW_FILE not in dict(version.meta) for version in standing(versions))
+    return () if has_history or not put.known else ((NEW_FILE, identity_of(put.place)),)
 
 
 def _within_wire_limits(meta: Iterable[tuple[str, str | int]]) -> tuple[tuple[str, str | int], ...]:

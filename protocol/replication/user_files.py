@@ -15,6 +15,11 @@ IN_ROOT_MARK = ("in_root", 1)
 PUT_FROM_ROOT_MARK = ("in_root", 2)
 
 
+def identity_of(place: Place) -> int:
+    """Return 32 bits that a rename preserves. A copy has another inode, and a reused inode has another time."""
+    return (place.inode ^ place.mtime_ns) & 0xFFFF_FFFF
+
+
 def was_rescued(paths: Sequence[str], places: Iterable[Place]) -> bool:
     """Whether one of the files in `places` is spore's saved copy of a replica that a user deleted from `paths`."""
     rescued = [place for place in places if is_rescued(place.path)]

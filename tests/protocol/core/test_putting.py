@@ -13,7 +13,7 @@ from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX
 from protocol.fleet import Fleet, Host, Kind
 from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
-from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.replication.user_files import IN_ROOT_MARK, identity_of
 from protocol.values import MODIFIED, Batch, Holding, OfferItem, Record, RecordKey, Rows
 from tests.protocol.core.test_eviction import confirms
 from tests.support.cores import (
@@ -50,7 +50,8 @@ def test_a_put_writes_the_wal_and_the_manifest_and_sends_nothing() -> None:
     alpha = ready()
     first = alpha.core.ctx._seq + 1
     modified = (IN_ROOT_MARK, (LINEAGE, sha256(alpha.store).hexdigest()[:10]), (MODIFIED, place(PATH, 5).mtime_ns))
-    made = Record(NAME, STAMP + 1, "alpha", digest(5), digest(1_000_005), 1_005, meta=modified)
+    meta = (*modified, ("new", identity_of(place(PATH, 5))))
+    made = Record(NAME, STAMP + 1, "alpha", digest(5), digest(1_000_005), 1_005, meta=meta)
     held = Holding("alpha", store_of("alpha"), digest(5), STAMP + 2)
     assert alpha.handle(alpha.put(NAME, 5, request=3)) == [
         f.Log(first, f.Entry(made, f.PrivateCopy(private(5)))),
