@@ -11,14 +11,14 @@ from dataclasses import replace
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.context import Context
-from protocol.effects import Answer, CheckHeld, Publication, Publish
+from protocol.effects import Answer, CheckHeld, Index, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
 from protocol.names import publishable
 from protocol.replication.deletion import Deletions
 from protocol.replication.policy import Policy, is_snapshot
 from protocol.replication.removals import names_removed
-from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
+from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
 from protocol.values import NO_DIGEST, ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
@@ -117,9 +117,17 @@ class Publications:
             return  # an excluded node publishes no replicas, even if a shared-root peer holds them
         places = tuple(self.ctx.places(record.digest))  # includes uncommitted places
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
-            self.publish([record])
+            self._create_or_index(record)
         elif left := self._left_by_original(record):
             self.forget(left, lambda: self.deletions.unlink_spare(left))
+
+    def _create_or_index(self, record: Record) -> None:
+        """Publish a version, unless a root peer found it in our root. If that file is gone, a user has removed it."""
+        is_root_peers = record.origin != self.ctx.node and self.policy.backlog.origin_store(record) == self.ctx.store
+        if is_root_peers and IN_ROOT_MARK in record.meta and not self._has_outdated_path(record):
+            self.ctx.emit(Index(record, self.policy.plain_path(record)))
+        else:
+            self.publish([record])
 
     def _left_by_original(self, copy: Record) -> tuple[Place, ...]:
         """Return the replica of a deleted version once its conflict copy has a file. A stream may need that path."""

@@ -358,6 +358,8 @@ class Publisher:
         try:
             self._files.link(job.source, target)
         except FileExistsError:
+            if self._is_root_peers_copy(job, target):
+                job.others = (job.relpath, *job.others)  # the next round finds the content at its path
             return False
         except OSError as error:
             if error.errno not in NO_LINK or entry_status(self._files, target) is not None:
@@ -365,6 +367,11 @@ class Publisher:
             self._files.rename(job.source, target)
             job.renamed = True
         return True
+
+    def _is_root_peers_copy(self, job: _Job, target: Path) -> bool:
+        """Whether another node of a shared root seems to have published the same version a moment before us."""
+        status = entry_status(self._files, target) if self._store.shared else None
+        return status is not None and status.st_size == job.record.size
 
     def _sync_folders(self, jobs: list[_Job]) -> None:
         renamed = [job for job in jobs if job.renamed]
