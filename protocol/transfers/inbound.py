@@ -35,7 +35,7 @@ ASK_COUNT = 500  # small artifacts per upload request
 ANSWERS_PER_PEER = 4  # such batches in flight from one holder, so that fsyncs overlap with transfers
 EXAMINED_MAX = 2_000  # wanted artifacts examined per event: 30 ms of work
 # A holder ignores a request that it cannot serve at once, for example before it has heard of its root peer's copy.
-ASK_AGAIN_MS = 3_000  # the next holder is asked after this time, which grows with each attempt
+ASK_AGAIN_MS = 3_000  # the next holder is asked after this time
 ASK_MS = 60_000  # an UploadRequest unanswered for this long was lost
 PULLED_BYTES_MAX = 1 << 46  # 64 TiB: above this, a `Pieces` message would be too large
 RETRY_MS = 5_000  # a failed fetch is tried again after this, from other holders first
@@ -328,7 +328,7 @@ class Inbound:
                 if len(batch) < ASK_COUNT and answering[source] < ANSWERS_PER_PEER:
                     batch.append(digest)
                     wanted.tries += 1
-                    self._asked[digest] = (source, now + min(ASK_MS, ASK_AGAIN_MS * wanted.tries))
+                    self._asked[digest] = (source, now + _answer_ms(wanted, sources))
             elif running < self.ctx.routing.max_concurrent_syncs and len(self.incoming) < INCOMING_MAX:
                 running += 1
                 self._begin_fetch(wanted.record, 0, wanted.offered_by)
@@ -564,3 +564,8 @@ class Inbound:
             del self._asked[digest]
         self._consider_due()
         self.pump()
+
+
+def _answer_ms(wanted: Wanted, sources: list[NodeId]) -> int:
+    """Return how long to wait for an offer. The wait is short while some holder has not been tried."""
+    return ASK_AGAIN_MS if wanted.tries < len(sources) else ASK_MS
