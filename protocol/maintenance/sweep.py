@@ -18,6 +18,7 @@ from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.holds import hold_of
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.settled_pages import KINDS, SettledPages
+from protocol.names import is_composite
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
@@ -185,7 +186,7 @@ class Sweep:
         A record that is being sent from or to this node also needs none, because its sender tracks it.
         """
         here = any(holding.store == self.ctx.store for holding in holdings)
-        if self.inbound.policy.reclaims_path(record):
+        if self.inbound.policy.reclaims_path(record) or (here and self._may_lack_file(record)):
             return False
         if record.key in self.backlog.open:
             self._is_page_settled = False
@@ -194,6 +195,14 @@ class Sweep:
             self._is_page_settled = self._is_page_settled and self._has_copies(record, holdings, here)
             return True
         return self._has_copies(record, holdings, here)
+
+    def _may_lack_file(self, record: Record) -> bool:
+        """Whether the previous run may have ended after it stored a wanted version's content under another name."""
+        if self._op > 1 or record.origin == self.ctx.node or is_composite(record.name):
+            return False
+        policy = self.inbound.policy
+        path = policy.wished_path(record) if policy.wants(record) and not policy.refusal(record) else None
+        return path is not None and self.ctx.place(path) is None
 
     def _has_copies(self, record: Record, holdings: tuple[Holding, ...], here: bool) -> bool:
         copies = self.series.copies_needed(record)

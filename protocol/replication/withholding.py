@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from protocol.clock import modified_ns, stamp_ms
 from protocol.context import Context
 from protocol.events import Put
 from protocol.fleet import Kind
@@ -83,13 +82,13 @@ def existing_record(ctx: Context, put: Put) -> Record | None:
     if put.place is None or (is_folder(put.name) and LINK_MARK in put.meta):
         return None
     if LINK_MARK in put.meta:
-        return _linked_record(ctx, put, put.place.mtime_ns)
+        return _linked_record(ctx, put)
     if may_publish(ctx, ctx.kind(put.name)) or ctx.excluded or put.place.digest == NO_DIGEST:
         return None
     return next((version for version in standing(ctx.versions(put.name)) if version.digest == put.digest), None)
 
 
-def _linked_record(ctx: Context, link: Put, target_mtime_ns: int) -> Record | None:
+def _linked_record(ctx: Context, link: Put) -> Record | None:
     """Return a record of a symlink's target, unless the symlink promotes a file that this writer has saved."""
     kind = ctx.kind(link.name)
     sharers = [each for each in ctx.catalog.sharers(link.digest) if each.state is State.LIVE and not ctx.deleted(each)]
@@ -102,14 +101,15 @@ def _linked_record(ctx: Context, link: Put, target_mtime_ns: int) -> Record | No
     versions = standing(ctx.versions(link.name))
     if not versions or _is_our_writer(ctx, versions[0].origin):
         return None  # a writer may take back its own promotion
-    if target_mtime_ns // 1_000_000 > stamp_ms(versions[0].hlc):
+    saved_hlc = max(each.hlc for each in saved_here or sharers)
+    if saved_here and saved_hlc > versions[0].hlc:
         return None  # the target was saved after the other writer's promotion
     was_replaced = any(
         link.name in (each.name, each.conflict_of) and WITHHELD_MARK not in each.meta for each in sharers
     )
     # With `handover`, no conflict copy shows which versions retention has dropped.
     may_be_dropped = kind.handover and len(versions) >= kind.versions
-    predates_history = may_be_dropped and target_mtime_ns < min(map(modified_ns, versions))
+    predates_history = may_be_dropped and saved_hlc < versions[-1].hlc
     return sharers[0] if was_replaced or predates_history else None
 
 

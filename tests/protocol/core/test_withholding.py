@@ -8,6 +8,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import Host, Kind
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.replication.withholding import CUT_MARK, WITHHELD_MARK
 from protocol.values import CONFLICT_OF, LINK_MARK, State
 from tests.support.cores import NOW, Bench, fleet, holding, only, place, record
@@ -56,10 +57,14 @@ def test_the_previous_version_does_not_replace_a_file_that_its_trainer_is_comple
     assert publish.items[0].path != PATH
 
 
-@pytest.mark.parametrize(("age_seconds", "origin"), [(60, "beta"), (-60, "alpha")])
-def test_a_link_to_a_model_from_before_all_kept_versions_publishes_nothing(age_seconds: int, origin: str) -> None:
-    alpha = ready(versions=1, handover=True).has(record(NAME, 6), record("model/models/own.pth", 5, "alpha"))
-    link = place(PATH, 5, mtime_s=NOW // 1000 - age_seconds).left_alone()
+@pytest.mark.parametrize("mtime_s", [NOW // 1000 - 600, NOW // 1000 + 600])
+@pytest.mark.parametrize(("saved_ms", "origin"), [(NOW - 30, "beta"), (NOW - 10, "alpha"), (NOW + 10, "alpha")])
+def test_a_link_to_a_model_from_before_all_kept_versions_publishes_nothing(
+    saved_ms: int, origin: str, mtime_s: int
+) -> None:
+    own = record("model/models/own.pth", 5, "alpha", at_ms=saved_ms)
+    alpha = ready(versions=2, handover=True).has(record(NAME, 6), record(NAME, 7, at_ms=NOW - 20), own)
+    link = place(PATH, 5, mtime_s=mtime_s).left_alone()
     alpha.done(replace(alpha.put(NAME, 5, meta=(LINK_MARK,)), place=link))
     assert alpha.catalog.versions(NAME)[0].origin == origin
 
@@ -77,3 +82,11 @@ def test_a_withheld_file_of_a_per_node_kind_gets_no_path() -> None:
     copy = record(f"{name}~beta~incomplete", 5, meta=(CUT_MARK, (CONFLICT_OF, name), WITHHELD_MARK))
     (publish,) = only(ready(namespace="node").arrives("beta", copy), f.Publish)
     assert publish.items[0].path is None
+
+
+def test_the_second_name_of_one_content_gets_its_file_after_a_crash() -> None:
+    alpha = ready().has(record(NAME, 5), record("model/models/v1.pth", 5), places=[place("models/v1.pth", 5)])
+    alpha.has(*(holding(node, 5) for node in ("alpha", *PEERS)))
+    (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
+    published = only(alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit))), f.Publish)
+    assert [item.path for publish in published for item in publish.items] == [PATH]
