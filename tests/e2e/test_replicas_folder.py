@@ -172,3 +172,20 @@ def test_replicas_are_recognized_after_the_manifest_is_lost(lost):
         assert not set_aside(node.root)
         fleet.spore("a", "rm", f"log/a/{LOG}", "--yes")
         wait_for_exactly(fleet, [])
+
+
+def test_safe_names_a_users_file_among_the_replicas_of_a_shared_root(tmp_path):
+    root = tmp_path / "root"
+    hosts = {"a": {}, "b": {"root": str(root)}, "c": {"root": str(root)}}
+    with running(hosts, sections(SYNCED), min_copies=1, nfs_sharing_groups=[["b", "c"]]) as fleet:
+        written(fleet, "a", LOG, b"one\n")
+        query(written(fleet, "a", "data/games/one.db", b""), "CREATE TABLE games(moves)")
+        put_folder(fleet, tmp_path / "run", RUN, 2)
+        for path in (LOG, RUN, "data/games/one.db"):
+            fleet.until((root / SYNCED / "a" / path).exists, f"{path} has arrived", GENEROUS_SECONDS)
+        for node in "bc":
+            fleet.spore(node, "safe")
+        (root / SYNCED / "a/data/games/merged.jsonl").write_text("mine\n")
+        verdict = fleet.spore("c", "safe", "--timeout", "3", check=False)
+        assert verdict.returncode
+        assert "merged.jsonl" in verdict.stdout + verdict.stderr

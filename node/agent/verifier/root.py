@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
 from node.ingest.sqlite.snapshot import close_between_copies
@@ -18,6 +19,11 @@ from protocol.names import (
     PEERS_FOLDER,
     PRIVATE_FOLDERS,
     PRIVATE_NAME,
+    InvalidNameError,
+    called,
+    check_path,
+    folder_name,
+    kept_name,
 )
 from protocol.values import NO_DIGEST, Place
 from storage.blobstore.file_io import hash_file
@@ -70,8 +76,24 @@ def _unknown_among_replicas(context: AgentContext, folder: str) -> Iterator[str]
         is_known = context.blobstore.knows(path, signature_of(status))
         if is_known or path.endswith(BYPRODUCTS) or context.ingestor.live.is_replica(path):
             continue
-        if not (context.store.shared and is_origin(context, path.removeprefix(folder).partition("/")[0])):
+        if not (context.store.shared and _has_artifact(context, path.removeprefix(folder))):
             yield path
+
+
+def _has_artifact(context: AgentContext, path: str) -> bool:
+    """Whether `<origin>/<path>` is that of an artifact, or inside one. The root peer that wrote it checks its file."""
+    try:
+        check_path(path)
+    except InvalidNameError:
+        return False
+    catalog = context.manifest.thread_catalog
+    kinds = [kind.name for kind in context.fleet.kinds if kind.namespace == "node"]
+    paths = [path, kept_name(path), *map(str, PurePosixPath(path).parents[:-2])]
+    for name in (f"{kind}/{each}" for each in paths for kind in kinds):
+        is_stream = any(called(index.name) == name for index in catalog.below(f"{INDEX_KIND}/{name}", 1))
+        if is_stream or catalog.versions(name) or catalog.versions(folder_name(name)):
+            return True
+    return False
 
 
 def is_origin(context: AgentContext, node: str) -> bool:
