@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from node.ingest.checkpoints.containers import state_of
@@ -11,12 +12,17 @@ from protocol.effects import Inline
 from protocol.replication.withholding import CUT_MARK
 from storage.blobstore.ingest import Accepted
 
+# The first piece of a split file begins like the whole one. If it were withheld, other nodes would mix two versions.
+_FIRST_PIECE = re.compile(r"([._-](part)?aa+|\.0+[01]|part[._-]?0*[01])\Z")
+
 
 def cut_meta(root: Path, name: str, accepted: Accepted) -> Meta:
     """Return `CUT_MARK` if a file fails the check of its format. Blocks, unless the content is inline.
 
     The check reads the stored content, because the user's program may have completed its file meanwhile.
     """
+    if _FIRST_PIECE.search(name):
+        return ()
     if isinstance(accepted.source, Inline):
         state = state_of(accepted.source.content, accepted.size, name)
     else:

@@ -154,3 +154,12 @@ def test_recreated_links_publish_no_older_model(fleet: LocalFleet) -> None:
     linked(fleet, "c", "open/current.pth", f"../peers/{name}")
     assert not newest(fleet, "c", "open/open/current.pth")
     fleet.spore("c", "safe")
+
+
+@pytest.mark.parametrize("path", ["open/set.zip.001", "open/large.pth.part-aa"])
+def test_the_first_piece_of_a_split_file_replaces_the_previous_one(fleet: LocalFleet, path: str) -> None:
+    promoted(fleet, "a", path)  # earlier releases marked no piece as cut off
+    piece = model()[:100_000]
+    written(fleet, "a", path, piece)
+    fleet.spore("a", "flush")
+    assert newest(fleet, "a", f"open/{path}") == plain(piece)
