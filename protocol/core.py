@@ -483,6 +483,8 @@ class NodeCore:
     def _on_sync(self, event: e.Sync) -> None:
         if event.to in ("", self.ctx.node):
             self.deleted_replicas.bring_back(event.records)
+            for record in event.records:
+                self.inbound.publications.move_to_path(record)
         self.sync_requests.begin(event.request, event.records, event.to)
 
     def _on_reserved(self, event: e.Reserved) -> None:

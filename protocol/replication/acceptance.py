@@ -91,6 +91,7 @@ class Acceptance:
         if put.request and put.wait_copies:
             self._will_wait.add(put.request)
         if existing := withholding.existing_record(self.ctx, put):
+            withholding.report_ignored_link(self.ctx, put)
             self._hold_again(put, existing)
             return
         redirected = withholding.redirected(self.ctx, put)

@@ -113,6 +113,14 @@ def _linked_record(ctx: Context, link: Put) -> Record | None:
     return sharers[0] if was_replaced or predates_history else None
 
 
+def report_ignored_link(ctx: Context, put: Put) -> None:
+    """Tell a publisher that its symlink, which gets no record, differs from the file that the other nodes have."""
+    newest = ctx.current(put.name)
+    if LINK_MARK in put.meta and newest and newest.digest != put.digest and may_publish(ctx, ctx.kind(put.name)):
+        why = f"the symlink {put.name} leads to a replica or an earlier model, so other nodes keep their version"
+        ctx.report("warning", "not_published", f"{why}; to publish the target, replace the symlink with a copy of it")
+
+
 def describe(ctx: Context, copy: Record) -> str:
     """Return a log message that says why a file was withheld, and where it is kept."""
     why = f"the role {ctx.host.role} is not among the `publishers` of the kind {copy.kind}"

@@ -129,6 +129,14 @@ class Publications:
         else:
             self.publish([record])
 
+    def move_to_path(self, record: Record) -> None:
+        """Publish a version that is below `peers/` again, if a user has removed the file or symlink at its path."""
+        if record.origin == self.ctx.node or self.policy.refusal(record) or self.ctx.is_naming(record):
+            return
+        match [self.ctx.place(path) for path in self.policy.paths(record)]:
+            case [None, Place(digest=record.digest)]:
+                self.publish([record])
+
     def _left_by_original(self, copy: Record) -> tuple[Place, ...]:
         """Return the replica of a deleted version once its conflict copy has a file. A stream may need that path."""
         if not copy.conflict_of or self.ctx.is_naming(copy):

@@ -163,3 +163,17 @@ def test_the_first_piece_of_a_split_file_replaces_the_previous_one(fleet: LocalF
     written(fleet, "a", path, piece)
     fleet.spore("a", "flush")
     assert newest(fleet, "a", f"open/{path}") == plain(piece)
+
+
+def test_a_players_own_link_is_a_warning_whose_remedy_works(fleet: LocalFleet) -> None:
+    path = "models/chosen.pth"
+    promoted(fleet, "a", "models/candidate.pth")
+    link = linked(fleet, "c", path, "candidate.pth")
+    best = model()
+    written(fleet, "a", path, best)
+    holds(fleet, "c", f"peers/model/{path}", best)
+    fleet.until(lambda: path in str(fleet.ask("c", "status")["delivery"]), "the link is reported")
+    assert f"delete it and run `spore sync model/{path}`" in fleet.spore("c", "doctor").stdout
+    link.unlink()
+    fleet.spore("c", "sync", f"model/{path}")
+    assert link.read_bytes() == best

@@ -58,7 +58,7 @@ def explain(blobstore: BlobStore, expected: Expected, found: Found, download: Do
     """Return the cause, and the remedy after the last semicolon. It blocks."""
     cause = _cause(blobstore, expected, found, download)
     code = code_in(cause)
-    if code is not Code.DISK_FULL and "; " in cause:  # the assembler has given a remedy
+    if code is not Code.DISK_FULL and "; " in cause:  # it has its own remedy
         return Reason(code, cause)
     remedy = REMEDIES.get(code, OTHER_REMEDY).format(name=expected.name)
     return Reason(code, f"{cause}; {remedy}")
@@ -71,9 +71,12 @@ def _cause(blobstore: BlobStore, expected: Expected, found: Found, download: Dow
         return refusal
     if download.why:
         return download.why
+    path = blobstore.store.root / expected.path
+    if os.path.islink(path):  # `get --here` does not replace one
+        remedy = f"to get the published version, delete it and run `spore sync {expected.name}`"
+        return Reason(Code.CONFLICT, f"its path has your own symlink to another file; {remedy}")
     if found.exists and not found.is_replica:
         return Reason(Code.CONFLICT, "its path has your own file, or a replica that was changed")
-    path = blobstore.store.root / expected.path
     parent = next(filter(os.path.lexists, path.parents))
     if not os.path.isdir(parent) or (parent != blobstore.store.root and os.path.islink(parent)):
         return Reason(Code.UNSUPPORTED_FILE, f"{parent} is a file or a symlink, and must be a directory")

@@ -243,7 +243,9 @@ def _delivery(found: Examination) -> Iterator[Finding]:
         return
     for file in delivery["files"][:NAMED_MAX]:
         cause, _, remedy = file["why"].rpartition("; ")
-        level: Level = "warning" if file["code"] in (Code.IN_PROGRESS, Code.QUEUED) else "problem"
+        is_among_replicas = found.fleet is not None and found.fleet.is_for_replicas(file["path"])
+        is_users_choice = file["code"] == Code.CONFLICT and not is_among_replicas
+        level: Level = "warning" if is_users_choice or file["code"] in (Code.IN_PROGRESS, Code.QUEUED) else "problem"
         yield Finding(level, f"{file['path']} has been {file['state']} for {in_time(file['seconds'])}: {cause}", remedy)
     if delivery["undelivered"] > NAMED_MAX:
         yield Finding("warning", f"{delivery['undelivered']} files are missing or behind in all", "see `spore status`")

@@ -90,3 +90,11 @@ def test_the_second_name_of_one_content_gets_its_file_after_a_crash() -> None:
     (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
     published = only(alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit))), f.Publish)
     assert [item.path for publish in published for item in publish.items] == [PATH]
+
+
+@pytest.mark.parametrize(("role", "target", "count"), [("training", 5, 1), ("training", 6, 0), ("selfplay", 5, 0)])
+def test_a_publisher_is_told_that_its_link_promotes_nothing(role: str, target: int, count: int) -> None:
+    alpha = ready(Host("alpha", role=role), publishers=("training",))
+    alpha.has(record(NAME, 6), record("model/models/other.pth", target))
+    effects = alpha.done(replace(alpha.put(NAME, target, meta=(LINK_MARK,)), place=place(PATH, target).left_alone()))
+    assert sum("symlink" in report.message for report in only(effects, f.Report)) == count
