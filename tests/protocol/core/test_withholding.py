@@ -93,7 +93,7 @@ def test_the_second_name_of_one_content_gets_its_file_after_a_crash() -> None:
 
 
 @pytest.mark.parametrize(("role", "target", "count"), [("training", 5, 1), ("training", 6, 0), ("selfplay", 5, 0)])
-def test_a_publisher_is_told_that_its_link_promotes_nothing(role: str, target: int, count: int) -> None:
+def test_a_publisher_logs_that_its_link_promotes_nothing(role: str, target: int, count: int) -> None:
     alpha = ready(Host("alpha", role=role), publishers=("training",))
     alpha.has(record(NAME, 6), record("model/models/other.pth", target))
     effects = alpha.done(replace(alpha.put(NAME, target, meta=(LINK_MARK,)), place=place(PATH, target).left_alone()))
