@@ -120,7 +120,7 @@ class NodeCore:
             ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
         self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
-        self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._on_accepted)
+        self.acceptance = Acceptance(ctx, self.backlog, series, self.policy.lineages, self._tell, self._on_accepted)
         self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
         self.adoption = Adoption(
             ctx, self.members, self.backlog, self.acceptance, self.publications, self._enqueue_again

@@ -128,6 +128,9 @@ class Replicas(Assembler):
             return await self._update(stream, sources, whole)
         self._obstacles.pop(stream, None)
         if note := self.files.notes.get(stream):
+            if self._awaits_kept_copy(note):
+                self._stale.add(stream)
+                return TICK_SECONDS
             await self._remove(stream, to_trash=not (snapshots or versions) and self._may_be_last_copy(note))
         return await self._build_first_file(stream, whole)
 
@@ -353,14 +356,14 @@ class Replicas(Assembler):
     def possible_paths(self, record: Record) -> list[str]:
         """Return the paths at which a replica may be, best first: the normal one, and perhaps one below `peers/`."""
         context = self._context
-        if context.core.ctx.writer(record.origin) == context.core.ctx.writer(context.node):
+        if context.core.policy.was_written_here(record):
             return []  # this root has the live file itself
         try:
             normal = context.core.policy.plain_path(record)
         except InvalidNameError:
             return []
         name = plain_name(record.name, record.conflict_of)
-        paths = context.fleet.possible_paths(name, record.origin, context.node, normal)
+        paths = context.fleet.possible_paths(name, record.origin, context.core.policy.reader_of(record), normal)
         if context.store.shared:  # its other nodes would ingest a file anywhere else
             return list(filter(context.fleet.is_for_replicas, paths))
         return paths

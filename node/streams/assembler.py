@@ -156,7 +156,7 @@ class Assembler(ABC):
     def _is_holder(self, snapshots: list[Record]) -> bool:
         """Whether this node has or expects the parts of a stream that another store writes."""
         core, newest = self._context.core, snapshots[0]
-        if core.ctx.excluded or core.ctx.writer(newest.origin) == core.ctx.writer(core.ctx.node):
+        if core.ctx.excluded or core.policy.was_written_here(newest):
             return False
         if core.policy.wants(newest) or core.policy.is_target(newest):
             return True

@@ -64,6 +64,7 @@ class Acceptance:
         ctx: Context,
         backlog: ReplicationBacklog,
         series: Series,
+        lineages: Lineages,
         tell: Callable[[Rows], None],
         enqueue: Callable[[Record, bool], None],
     ) -> None:
@@ -77,7 +78,7 @@ class Acceptance:
         self.stopping = False
         self.spare: Callable[[Digest], None] = lambda digest: None  # called for unneeded private copies
         self.keep_predecessors: Callable[[Record], None] = lambda record: None  # called before each new record
-        self.lineages = Lineages(ctx)
+        self.lineages = lineages
         self.reclaim_path: Callable[[Record], None] = lambda record: None  # fetches or publishes a version
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 

@@ -26,7 +26,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
 from protocol.replication import withholding
-from protocol.replication.lineage import descends, is_per_node_file, kept_label, session_of
+from protocol.replication.lineage import descends, has_later_kept_snapshot, is_per_node_file, kept_label, session_of
 from protocol.replication.removals import removed_of
 from protocol.values import (
     CONFLICT_OF,
@@ -149,11 +149,11 @@ def _is_labelled_by_session(ctx: Context, version: Record) -> bool:
 def is_delivered(ctx: Context, copy: Record) -> bool:
     """Whether a conflict copy is delivered like any file of its kind, because no newer version has its data.
 
-    That holds for another node's per-node file, unless it was withheld or only protects a version for some days.
+    That holds for a per-node file, unless it was withheld or only protects a version for some days.
     """
-    if withholding.WITHHELD_MARK in copy.meta:
+    if withholding.WITHHELD_MARK in copy.meta or UNTIL in dict(copy.meta):
         return False
-    return is_per_node_file(ctx, copy.name) and copy.origin != ctx.node and UNTIL not in dict(copy.meta)
+    return is_per_node_file(ctx, copy.name) and not has_later_kept_snapshot(ctx, copy)
 
 
 def conflict_of(ctx: Context, version: Record) -> Record | None:

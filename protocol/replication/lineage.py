@@ -30,7 +30,7 @@ from protocol.events import Boot, Declare
 from protocol.fleet import RESERVED_KIND, WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite, is_folder
 from protocol.replication.retirements import Retirements
-from protocol.values import SNAPSHOT_MARK, Hlc, Record, RecordKey, State, StoreId, number_in, text_in
+from protocol.values import ROTATED_MARK, SNAPSHOT_MARK, Hlc, Record, RecordKey, State, StoreId, number_in, text_in
 
 SESSION = "session"  # a meta field: the UTC time of the agent's start, "-", and the beginning of its store id
 STORE = "store"  # a meta field of a snapshot: that beginning, which older releases state too
@@ -89,6 +89,32 @@ def states_of(ctx: Context, name: str) -> list[Record]:
     snapshots = [index for index in indexes if called(index.name) == name and not retirements.covers(index)]
     live = (state for state in (*ctx.versions(name), *snapshots) if state.state is State.LIVE)
     return sorted(live, key=lambda state: state.order, reverse=True)
+
+
+def has_later_kept_snapshot(ctx: Context, copy: Record) -> bool:
+    """Whether the machine that wrote a kept database also left a later snapshot, which is kept under another label.
+
+    Only the states of older releases have different labels.
+    """
+    if session_of(copy) or not is_database(copy) or not copy.name.startswith(f"{copy.conflict_of}~{copy.origin}"):
+        return False
+    folder = copy.name.rpartition("/")[0]
+    indexes = ctx.catalog.below(f"{INDEX_KIND}/{folder}", EPOCH_RECORDS_MAX)
+    later = (index for index in indexes if index.hlc > copy.hlc and not session_of(index))
+    kept = (index for index in later if called(index.name) == f"{copy.conflict_of}~{kept_label(index)}")
+    return any(are_from_one_store(ctx, copy, index) for index in kept)
+
+
+def are_from_one_store(ctx: Context, version: Record, index: Record) -> bool:
+    """Whether one machine of an older release wrote a whole version and a snapshot, which do not mention each other.
+
+    The version has only a lineage and the snapshot only a store. The machine's holding of the version links the two.
+    """
+    if session_of(version):
+        return False
+    stated = (text_in(version.meta, LINEAGE), _store_of(index))
+    stores = (holding.store for holding in ctx.catalog.statements(version.digest))
+    return any((lineage_of(store), store.hex()[:STORE_HEX]) == stated for store in stores)
 
 
 def _is_snapshot(record: Record) -> bool:
@@ -210,12 +236,34 @@ class Lineages:
             return False
         if version.key in self._identical:
             return True
-        if not _store_of(version):
+        if not (_store_of(version) or self._is_from_former_store(version)):
             return self._had_bytes(version)
         if _store_of(version) != self._store:
             return ctx.states(version.digest) and self._is_at_its_path(version)
         is_arriving = self._is_missing_from_image(version) and ctx.under_way(version)
         return not (is_arriving or self._was_set_back(version))
+
+    def is_left_behind(self, record: Record) -> bool:
+        """Whether a record with our node's name belongs to a file whose last state another machine wrote."""
+        if not is_composite(record.name) and not self._is_foreign(record):
+            return False
+        return any(map(self._is_foreign, self._earlier_states(record)[:1]))
+
+    def _is_foreign(self, state: Record) -> bool:
+        """Whether this machine provably has not written a state, and has no file that succeeds it."""
+        return bool(_store_of(state) or self._is_from_former_store(state)) and not self.knows(state)
+
+    def _is_from_former_store(self, version: Record) -> bool:
+        """Whether an earlier machine with our name wrote a per-node version that names no store.
+
+        That machine's holding shows it until it expires, and so does a copy that we have received as a replica.
+        """
+        ctx = self.ctx
+        if text_in(version.meta, LINEAGE) in ("", self._own) or not is_per_node_file(ctx, version.name):
+            return False
+        stores = (holding.store for holding in ctx.catalog.statements(version.digest) if holding.node == ctx.node)
+        is_replica = ROTATED_MARK not in version.meta and any(place.published for place in ctx.places(version.digest))
+        return version.origin == ctx.node and (is_replica or any(store != ctx.store for store in stores))
 
     def _is_at_its_path(self, version: Record) -> bool:
         """Whether the user's file has a version's content. A private copy says nothing about that file."""

@@ -22,12 +22,14 @@ from protocol.replication.cleanups import Cleanups
 from protocol.replication.conflicts import continues, is_delivered
 from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import is_root_peers_file
-from protocol.replication.lineage import is_database, is_per_node_file
+from protocol.replication.lineage import Lineages, is_database, is_per_node_file
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import names_removed
 from protocol.replication.retirements import Retirements
 from protocol.replication.series import Series
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Place, Record, State
+
+ANOTHER_NODE = ""  # differs from every origin
 
 
 class Policy:
@@ -43,6 +45,7 @@ class Policy:
         self.series = Series(ctx, backlog, declarations)
         self.retirements = Retirements(ctx)
         self.cleanups = Cleanups(ctx)
+        self.lineages = Lineages(ctx)
 
     def boot(self) -> None:
         """Load the pins and broadcasts. Also called after a failed commit, which may have invalidated them."""
@@ -118,14 +121,30 @@ class Policy:
 
     def _is_only_kept(self, record: Record) -> bool:
         """Whether a version is a conflict copy that no program on this node expects as a file."""
-        return bool(record.conflict_of) and not is_delivered(self.ctx, record)
+        return bool(record.conflict_of) and (self.is_own(record) or not is_delivered(self.ctx, record))
+
+    def is_inherited(self, record: Record) -> bool:
+        """Whether an earlier machine with our name wrote a file that our role wants. It is delivered as a replica."""
+        ctx = self.ctx
+        kind = ctx.kind(record.name) if record.origin == ctx.node else None
+        if kind is None or not wanted_by_role(kind, ctx.host.role) or not is_per_node_file(ctx, record.name):
+            return False
+        return record.state is State.LIVE and self.lineages.is_left_behind(record)
+
+    def is_own(self, record: Record) -> bool:
+        """Whether a record has our node's name, and is not inherited."""
+        return record.origin == self.ctx.node and not self.is_inherited(record)
+
+    def was_written_here(self, record: Record) -> bool:
+        """Whether a record's file belongs to the users of our root, so that it needs no replica here."""
+        return self.ctx.writer(record.origin) == self.ctx.writer(self.ctx.node) and not self.is_inherited(record)
 
     def places_here(self, record: Record) -> bool:
         """Whether our store should hold this version."""
         kind = self.ctx.kind(record.name)
         if kind is None or record.state is not State.LIVE:
             return False
-        if record.origin == self.ctx.node and not self.replaces_file(record):
+        if self.is_own(record) and not self.replaces_file(record):
             return False
         if not self.wants(record) and not self._completes(kind, record):
             return False
@@ -135,7 +154,7 @@ class Policy:
 
     def concerns(self, record: Record) -> bool:
         """Whether we may have to fetch a version. Our own versions are fetched only to replace a removed one."""
-        return record.origin != self.ctx.node or names_removed(record)
+        return not self.is_own(record) or names_removed(record)
 
     def replaces_file(self, record: Record) -> bool:
         """Whether the user's file at this version's path contains a version that has been removed."""
@@ -171,7 +190,18 @@ class Policy:
         wished = self.wished_path(record)
         if wished is None or self.was_cleaned_up(record):
             return []
-        return self.ctx.fleet.possible_paths(record.name, record.origin, self.ctx.node, wished)
+        return self.ctx.fleet.possible_paths(record.name, record.origin, self.reader_of(record), wished)
+
+    def reader_of(self, record: Record) -> str:
+        """Return the node whose paths apply to a record here. An inherited file has those of any other node."""
+        return ANOTHER_NODE if self.is_inherited(record) else self.ctx.node
+
+    def restored_path(self, record: Record) -> str | None:
+        """Return where `spore get --here` writes a whole version. An inherited one becomes this machine's own file."""
+        is_live = is_snapshot(self.ctx.kind(record.name), record) or _has_live_path(record)
+        if is_live or record.conflict_of or not self.is_inherited(record):
+            return self.wished_path(record)
+        return self.ctx.fleet.path_of(record.name, record.origin, self.ctx.node)
 
     def wished_path(self, record: Record) -> str | None:
         """Return the path in the root that a version's name maps to, or None if it must not be written there."""
@@ -185,7 +215,7 @@ class Policy:
         newest = next((v for v in eligible if v.state is State.LIVE), None)
         if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):
             return None
-        if record.origin == self.ctx.node and (is_snapshot(kind, record) or _has_live_path(record)):
+        if self.is_own(record) and (is_snapshot(kind, record) or _has_live_path(record)):
             return None  # the path belongs to the live database, the symlink or the open file
         return None if self.is_assembled(record) else self.plain_path(record)
 
@@ -196,7 +226,7 @@ class Policy:
         A cluster-wide name stays an ordinary file if it was stored as one. So it does on a shared root, whose other
         nodes would ingest an assembled file.
         """
-        if not is_database(record) or self.ctx.writer(record.origin) == self.ctx.writer(self.ctx.node):
+        if not is_database(record) or self.was_written_here(record):
             return False
         if is_per_node_file(self.ctx, record.name):
             return True
@@ -207,7 +237,8 @@ class Policy:
 
         Raises InvalidNameError if the name is not `publishable`.
         """
-        return self.ctx.fleet.path_of(plain_name(record.name, record.conflict_of), record.origin, self.ctx.node)
+        name = plain_name(record.name, record.conflict_of)
+        return self.ctx.fleet.path_of(name, record.origin, self.reader_of(record))
 
     def _may_take(self, path: str, record: Record) -> bool:
         """Whether a version may be written to `path`, displacing the file that the manifest lists there, if any."""

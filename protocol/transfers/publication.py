@@ -14,9 +14,10 @@ from protocol.context import Context
 from protocol.effects import Answer, CheckHeld, Index, Publication, Publish
 from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
-from protocol.names import publishable
+from protocol.names import is_composite, publishable
 from protocol.replication.deletion import Deletions
-from protocol.replication.policy import Policy, is_snapshot
+from protocol.replication.lineage import is_per_node_file
+from protocol.replication.policy import ANOTHER_NODE, Policy, is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
@@ -113,8 +114,11 @@ class Publications:
 
         If only another node on the same shared root tracks that content, that node creates the file.
         """
-        if self.ctx.excluded or (record.origin == self.ctx.node and not self._has_outdated_path(record)):
+        if self.ctx.excluded:
             return  # an excluded node publishes no replicas, even if a shared-root peer holds them
+        self._drop_inherited_duplicate(record)
+        if self.policy.is_own(record) and not self._has_outdated_path(record):
+            return
         places = tuple(self.ctx.places(record.digest))  # includes uncommitted places
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self._create_or_index(record)
@@ -136,6 +140,22 @@ class Publications:
         match [self.ctx.place(path) for path in self.policy.paths(record)]:
             case [None, Place(digest=record.digest)]:
                 self.publish([record])
+
+    def _drop_inherited_duplicate(self, record: Record) -> None:
+        """Delete the replica of a predecessor's file once its kept copy or this machine's own file has the content."""
+        name = record.conflict_of or record.name
+        if record.origin != self.ctx.node or is_composite(name) or not is_per_node_file(self.ctx, name):
+            return
+        if not publishable(name, record.origin, per_node=True):
+            return
+        path = self.ctx.fleet.path_of(name, record.origin, ANOTHER_NODE)
+        places = {place.path: place for place in self.ctx.places(record.digest)}
+        replica = places.pop(path, None)
+        if replica is None or not replica.published or self.policy.wished_path(record) not in places:
+            return
+        sharers = self.ctx.catalog.sharers(record.digest)
+        if not any(self.ctx.is_naming(each) or self.policy.wished_path(each) == path for each in sharers):
+            self.forget((replica,), lambda: self.deletions.unlink_spare((replica,)))
 
     def _left_by_original(self, copy: Record) -> tuple[Place, ...]:
         """Return the replica of a deleted version once its conflict copy has a file. A stream may need that path."""
@@ -179,7 +199,7 @@ class Publications:
     def follow(self, event: Follow) -> None:
         """Publish the newest version at its path, replacing the user's file there at the user's request."""
         record = self.ctx.current(event.name)
-        path = self.policy.wished_path(record) if record is not None and record.state is State.LIVE else None
+        path = self.policy.restored_path(record) if record is not None and record.state is State.LIVE else None
         if record is None or path is None or self.ctx.excluded:
             why = Reason(Code.INVALID_REQUEST, f"{event.name} has no path in the root of this node")
             self.ctx.emit(Answer(event.request, why))
@@ -201,6 +221,7 @@ class Publications:
         for record, path, why in [*ended, *((record, "", why) for record, why in event.failed)]:
             request, wished = self._followed.pop(record.key, (0, ""))
             if request:
+                self._drop_inherited_duplicate(record)
                 in_the_way = Reason(Code.CONFLICT, f"cannot replace {wished}: another program has just written it")
                 error = Reason(code_in(why, Code.IO_ERROR), why) or in_the_way
                 self.ctx.emit(Answer(request, NO_REASON if path == wished else error, record))
@@ -240,6 +261,8 @@ class Publications:
         An excluded node writes only private files.
         """
         paths = [] if self.ctx.excluded else self.policy.paths(record)
+        if self.policy.is_inherited(record):
+            return [self._followed[record.key][1]] if record.key in self._followed else paths
         is_repair = self._repairs.pop(record.key, True) is None
         if is_repair or record.key in self._followed or not (received or PUT_FROM_ROOT_MARK in record.meta):
             return paths
@@ -352,6 +375,10 @@ class Publications:
 
     def _is_for_others(self, record: Record, place: Place) -> bool:
         """Whether a published file is a replica, as opposed to a file that counts as the user's own from now on."""
+        if is_per_node_file(self.ctx, record.name) and self.ctx.fleet.is_for_replicas(place.path):
+            return True  # also the file of a predecessor with our name
+        if place.private and self.policy.is_inherited(record):
+            return True
         own = record.origin == self.ctx.node
         if own and ROTATED_MARK not in record.meta:
             return False

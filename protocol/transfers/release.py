@@ -238,7 +238,7 @@ class Releases:
 
     def _is_disposable(self, record: Record) -> bool:
         """Whether this is our own part, and its writer has the original elsewhere."""
-        return record.origin == self.ctx.node and ROTATED_MARK in record.meta and is_composite(record.name)
+        return ROTATED_MARK in record.meta and is_composite(record.name) and self.publications.policy.is_own(record)
 
     def _needed_privately(self, record: Record) -> bool:
         """Whether a version has no file but the spooled copy: it is a part, or the snapshot of a database."""
@@ -264,7 +264,7 @@ class Releases:
 
         This also holds after a restart, for bytes in the WAL, and after a rename.
         """
-        written_here = IN_ROOT_MARK in record.meta and record.origin == self.ctx.node
+        written_here = IN_ROOT_MARK in record.meta and self.publications.policy.is_own(record)
         if not written_here or record.key in self.ctx.adopted or names_removed(record):
             return False
         path = self.publications.policy.wished_path(record)

@@ -74,7 +74,7 @@ class Relocation:
         return [place for place in replaced if place.path != published.path]  # the setting may have changed meanwhile
 
     def _applies_to(self, record: Record) -> bool:
-        if not self._folders or record.origin == self.ctx.node or is_composite(record.name):
+        if not self._folders or is_composite(record.name) or self.policy.is_own(record):
             return False
         kind = self.ctx.kind(record.name)
         return kind is not None and kind.namespace == "node" and not self.policy.refusal(record)
@@ -98,7 +98,8 @@ class Relocation:
         return [place for place in replicas if not self._has_other_name(place)]
 
     def _paths_of_name(self, record: Record) -> list[str]:
-        return self.ctx.fleet.possible_paths(record.name, record.origin, self.ctx.node, self.policy.plain_path(record))
+        reader = self.policy.reader_of(record)
+        return self.ctx.fleet.possible_paths(record.name, record.origin, reader, self.policy.plain_path(record))
 
     def _has_other_name(self, place: Place) -> bool:
         """Whether a file is also the replica of another artifact, because names of two kinds can share a path."""

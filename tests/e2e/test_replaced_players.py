@@ -126,3 +126,51 @@ def test_the_games_since_an_image_stay_when_the_machine_is_restored() -> None:
             play(fleet, played)
             replace_player(fleet)
         finds(fleet, "a", played + imaged)
+
+
+@pytest.mark.parametrize("lives", [2, pytest.param(4, marks=pytest.mark.soak)])
+def test_a_trainer_that_plays_finds_the_games_of_its_own_predecessors_once(lives: int) -> None:
+    played: list[str] = []
+    hosts = {"a": {"role": "training"}, "player": {"role": "training"}}
+    with running(hosts, {"kinds": KINDS}, only=("a",), copy_max="256 KiB", min_copies=1) as fleet:
+        root = fleet.nodes["player"].root
+        take_image(fleet)
+        for life in range(lives):
+            inherited = list(played)
+            replace_player(fleet)
+            started(fleet, "player")
+            finds(fleet, "player", inherited)
+            assert not [*root.glob("games/*"), *root.glob("records/*")]
+            play(fleet, played, life)
+            play(fleet, played, life)
+            finds(fleet, "player", inherited)
+
+        fleet.terminate("player")
+        for folder in ("games", "records"):
+            shutil.rmtree(root / folder)
+        started(fleet, "player")
+        assert fleet.ask("player", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
+        wanted = len(inherited) // 2  # each file has two games, and this machine's own are not among them
+        fleet.until(lambda: fleet.ask("player", "status")["delivery"]["wanted"] == wanted, "a check", GENEROUS_SECONDS)
+        finds(fleet, "a", played)
+        finds(fleet, "player", inherited)
+        assert not [*root.glob("games/*"), *root.glob("records/*")]
+
+
+@pytest.mark.soak
+def test_get_here_moves_a_predecessors_file_from_the_replicas_to_its_own_path() -> None:
+    hosts = {"a": {}, "player": {"role": "training"}}
+    kinds = {"record": {**KINDS["record"], "replicas": "records/synced"}}
+    with running(hosts, {"kinds": kinds}, only=("a",), min_copies=1) as fleet:
+        root = fleet.nodes["player"].root
+        take_image(fleet)
+        started(fleet, "player")
+        play(fleet, [])
+        replace_player(fleet)
+        started(fleet, "player")
+        for path in ("records/first.jsonl", "records/closed.db"):
+            replica = root / "records/synced/player" / path
+            fleet.until(replica.exists, f"{path} is delivered", GENEROUS_SECONDS)
+        fleet.spore("player", "get", "record/player/records/first.jsonl", "--here")
+        own = [root / "records/first.jsonl"]
+        fleet.until(lambda: list(root.glob("records/**/first.jsonl")) == own, "one file is left", GENEROUS_SECONDS)

@@ -108,10 +108,8 @@ def _newest_due(context: AgentContext, versions: list[Record]) -> Record:
 
 def _is_wanted(context: AgentContext, record: Record) -> bool:
     """Whether policy delivers a version here. The files that were written in this root belong to its users."""
-    ctx = context.core.ctx
     policy = context.core.policy
-    is_own = ctx.writer(record.origin) == ctx.writer(ctx.node)
-    return not is_own and policy.wants(record) and not policy.refusal(record)
+    return not policy.was_written_here(record) and policy.wants(record) and not policy.refusal(record)
 
 
 def _was_sent(view: StreamView, record: Record) -> bool:

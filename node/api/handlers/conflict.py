@@ -92,9 +92,10 @@ class ConflictHandler:
         """Write an artifact's newest version to its normal path. A user's file there is kept under another name."""
         name = name if self.agent.core.ctx.excluded else await self.directories.as_archive(name)
         record = newest_file(self.agent, name)
-        if marks.is_paged(record) or self.agent.core.policy.is_assembled(record):
+        policy = self.agent.core.policy
+        path = policy.restored_path(record)
+        if marks.is_paged(record) or (path is None and policy.is_assembled(record)):
             return await self._follow_stream(name, record)
-        path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
             raise ApiError(f"{name} has no path in the root of this node; use `spore get -o PATH` instead", EXIT_USAGE)
         aside = await self._set_aside(record, path)

@@ -12,7 +12,7 @@ from protocol.composites import NEEDS, Position, index_name
 from protocol.fleet import Host, Kind
 from protocol.names import called, check_name, name_apart
 from protocol.replication.conflicts import UNTIL, set_apart
-from protocol.replication.lineage import SESSION, STORE, UNSEEN_MAX, kept_label, states_of
+from protocol.replication.lineage import LINEAGE, SESSION, STORE, UNSEEN, UNSEEN_MAX, kept_label, lineage_of, states_of
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.retention.predecessors import retire_history
 from protocol.streams import pruning
@@ -153,6 +153,26 @@ def test_a_stream_that_replaces_the_whole_versions_does_not_delete_a_predecessor
 def test_the_pre_existing_databases_of_two_machines_are_two_records() -> None:
     first, second = (machine(store).accepted(NAME, 1, watched=False, known=False) for store in ("old", "new"))
     assert first.key != second.key
+
+
+@pytest.mark.parametrize("store", ["old", "another"])
+@pytest.mark.parametrize("offset", [-1, 1])
+def test_an_older_releases_version_and_snapshot_give_one_file_for_each_machine(offset: int, store: str) -> None:
+    whole = record(NAME, 1)
+    whole = replace(whole, meta=((LINEAGE, lineage_of(store_of("old"))), SNAPSHOT_MARK, (UNSEEN, f"0-{whole.hlc}")))
+    meta = ((NEEDS, ""), ("pages", "sqlite"), (STORE, store_of(store).hex()[:8]))
+    index = replace(record(index_name(NAME, Position("0" * 16, 0)), 2, meta=meta), hlc=whole.hlc + offset)
+    written = Holding("beta", store_of("old"), whole.digest, whole.hlc)
+    beta = machine("new", 5)
+    beta.has(written, written._replace(store=store_of("new")))  # a repair has sent the version to the successor
+    beta.told("alpha", whole, index, *copies(whole), *copies(index))
+    new = write(beta, "database", 3)
+    alpha = trainer(whole, index)
+    alpha.told("gamma", written, new)
+    for _ in range(20):
+        alpha.tick(10_000)
+    expected = {max(whole.hlc, index.hlc)} if store == "old" else {whole.hlc, index.hlc}
+    assert {copy.hlc for copy in kept(alpha) if alpha.core.policy.wants(copy)} == expected
 
 
 def test_a_deleted_copy_does_not_return() -> None:
