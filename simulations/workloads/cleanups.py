@@ -5,6 +5,7 @@ The oracle's other checks apply too: no eviction may leave too few copies, and n
 
 from __future__ import annotations
 
+from functools import partial
 from hashlib import blake2b
 from random import Random
 
@@ -37,11 +38,11 @@ class Cleanups:
         node = nodes[self.random.choice(sorted(nodes))]
         pattern = self.random.choice(("models/{}.pth", "training/{}.npz"))
         path = pattern.format(f"tmp{number}")
-        write = (self._write, node, path)
-        rename = (self._rename, node, path, pattern.format(f"set{number % 3}"))
+        write = partial(self._write, node, path)
+        rename = partial(self._rename, node, path, pattern.format(f"set{number % 3}"))
         delay_ms = 0
         for step in self.random.choice(([write, rename], [write, write, rename], [write, rename, write])):
-            self.env.schedule.after(delay_ms, *step)
+            self.env.schedule.after(delay_ms, step)
             delay_ms += self.random.randint(1, STEP_MS_MAX)
 
     def _write(self, node: SimNode, path: str) -> None:
@@ -57,16 +58,19 @@ class Cleanups:
         """All nodes, or some, delete all their replicas in the same instant."""
         share = self.random.choice((0.3, 1.0))
         for _, node in sorted(self.clients.nodes.items()):
-            if not (node.up and node.is_recent) or node.store.shared or self.random.random() > share:
-                continue
-            tables = node.disk.catalog.tables
-            for path, place in sorted(tables.places.items()):
-                is_replica = place.published and not place.private and not is_folder_path(path)
-                if node.up and is_replica and node.store.is_same(place):
-                    node.watcher.user_removes_replica(place)
-            for key in sorted(tables.records):
-                if node.up and is_index(key.name) and key.origin != node.name:
-                    node.handle(ReplicaDeleted(artifact_name(key.name), key.hlc))
+            if node.up and node.is_recent and not node.store.shared and self.random.random() <= share:
+                self._delete_replicas(node)
+
+    def _delete_replicas(self, node: SimNode) -> None:
+        """Delete a node's replicas. Any of these events may crash the node."""
+        tables = node.disk.catalog.tables
+        for path, place in sorted(tables.places.items()):
+            is_replica = place.published and not place.private and not is_folder_path(path)
+            if node.up and is_replica and node.store.is_same(place):
+                node.watcher.user_removes_replica(place)
+        for key in sorted(tables.records):
+            if node.up and is_index(key.name) and key.origin != node.name:
+                node.handle(ReplicaDeleted(artifact_name(key.name), key.hlc))
 
     def unconverged(self, living: list[SimNode]) -> list[str]:
         """Describe the replicas that are left of deleted temporary names."""
