@@ -199,8 +199,11 @@ class EffectExecutor:
             failed = tuple((item.record, reason) for item in effect.items)
             self.context.post(e.Published(effect.op, (), failed))
             return
+        stored = [record for record, _ in outcome.done]
+        if self.replicas is not None:
+            await self.replicas.before_receipt(stored)
         self.context.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
-        self._refresh_databases(record for record, _ in outcome.done)
+        self._refresh_databases(stored)
 
     def _refresh_databases(self, records: Iterable[Record]) -> None:
         """Update the plain files of the databases among these versions, whose content has arrived or was evicted."""
@@ -263,7 +266,9 @@ class EffectExecutor:
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
-        places = effect.places
+        places = list(effect.places)
+        if self.replicas is not None:
+            places = await self.replicas.files_to_unlink(effect.trash, places)
         for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped, effect.borrowed):
             self.context.report(Report("warning", "not_removed", message))
         if effect.why:

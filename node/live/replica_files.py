@@ -257,37 +257,33 @@ class ReplicaFiles(NotedFiles):
                 self._forget(note.stream)
         return is_free
 
-    def take_over(self, version: Record, place: Place, *, is_needed: bool) -> bool:
+    def take_over(self, version: Record, place: Place, *, is_needed: bool) -> Place | None:
         """Make the ordinary replica of a database's whole version the file that later snapshots update.
 
-        The file stays at its path, also for a program that has it open. The version gets a private copy instead.
-        Returns False for a user's own file that is open, and for a current file if the disk has no space to spare.
+        The file stays at its path, also for a program that has it open. Returns the private copy that the version gets
+        instead. Returns None for a user's own file that is open, and for a current file if space is short.
         """
         with self._lock_of(version.name), storage_errors(f"take over {place.path}"):
-            if version.name in self.notes:
-                return True
-            if not (is_needed or self._blobstore.space.can_spare(place.size)):
-                return False
+            if version.name in self.notes or not (is_needed or self._blobstore.space.can_spare(place.size)):
+                return None
             if not place.published and self._occupied.is_open(place.path):
-                return False
+                return None
             path = self._resolve(place.path)
-            revalidator = self._blobstore.revalidator
             self._require_space(version.name, place.size, is_wanted=True)
             status = os.lstat(path)
             with closing(self._new_temp_file()) as copy:
                 shutil.copyfile(path, copy.path)
                 checksum = copy.checksum()
                 if checksum is None:  # the name had another type of file, which leaves when its version is dropped
-                    return False
+                    return None
                 private = self._blobstore.keep_copy(copy.path, place.digest)
             path.chmod(status.st_mode | 0o600)
             signature = Signature(status.st_size, status.st_mtime_ns, inode=status.st_ino)
             self._notes.save(_note_for(version, place.path, checksum).finished(signature))
             self._note_applied([version])
-            revalidator.links.release(place.path)
-            revalidator.places.drop(place.path)
-            revalidator.on_recognised(place, private)
-            return True
+            self._blobstore.revalidator.links.release(place.path)
+            self._blobstore.revalidator.places.drop(place.path)
+            return private
 
     def _require_space(self, stream: str, size: int, is_wanted: bool) -> None:
         """Raise NoSpaceError unless a replica may grow by this size, if need be without the stream's temp file.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import takewhile
@@ -21,13 +22,13 @@ from node.streams.assembler import HELD_SECONDS, SNAPSHOTS_TRIED, SWEEP_SECONDS,
 from node.streams.writer import ask_all
 from protocol.clock import age_ms
 from protocol.effects import Report
-from protocol.errors import NO_REASON, Code, Reason
-from protocol.events import ReplicaDeleted
+from protocol.errors import NO_REASON, Code, Reason, SporeError
+from protocol.events import ReplicaDeleted, Withdrawn
 from protocol.names import InvalidNameError, called, name_apart, plain_name
 from protocol.replication.lineage import is_database
 from protocol.retention import live_expiry
 from protocol.streams import pruning
-from protocol.values import Place, Record, State
+from protocol.values import Digest, Place, Record, State
 from storage.errors import StoreError
 from storage.segments.format import SQLITE
 
@@ -39,6 +40,9 @@ VACATED_MS = 60_000  # a first file waits this long for the replica of a whole v
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 CHECK_SECONDS = 2.0  # between searches for replicas that a user has changed or deleted
 CHECKED_PER_SECOND = 250  # with more replicas the searches become rarer, so that they take below 1% of a core
+RECEIPT_SECONDS_MAX = 2.0  # a receipt waits this long for plain files; the stored copies are already on disk
+RECEIPT_BYTES_MAX = 64 << 20  # a larger file is not ready in that time
+TAKEN_OVER = "the file now follows the snapshots of its database"
 OBSTACLES = {
     NoUpdate.NO_FREE_PATH: Reason(Code.CONFLICT, "a changed or foreign file has its path; close, move or delete that"),
     NoUpdate.IN_USE: Reason(Code.FILE_IN_USE, "a program has locked the database; end its transaction or close it"),
@@ -60,6 +64,7 @@ class Replicas(Assembler):
     def __init__(self, context: AgentContext) -> None:
         super().__init__(context)
         self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
+        self._unrecorded: set[Digest] = set()  # stored whole versions that the manifest is about to list
         self._obstacles: dict[str, Reason] = {}
 
     @cached_property
@@ -79,6 +84,43 @@ class Replicas(Assembler):
             version, place = ordinary
             return ReplicaState(place.path, version.hlc, obstacle)
         return ReplicaState(None, 0, obstacle)
+
+    async def before_receipt(self, stored: Sequence[Record]) -> None:
+        """Update the plain files of newly stored databases, so that they are current when the writer's `wait` ends."""
+        policy = self._context.core.policy
+        small = [record for record in stored if record.size <= RECEIPT_BYTES_MAX and policy.is_assembled(record)]
+        digests = {record.digest for record in small}
+        until = self._context.loop.time() + RECEIPT_SECONDS_MAX
+        self._unrecorded |= digests
+        for record in small:
+            attempt = self._context.spawn(self._refresh_guarded(record.name))
+            await asyncio.wait([attempt], timeout=until - self._context.loop.time())
+            if not attempt.done():
+                break
+        self._unrecorded -= digests
+
+    def _is_holder(self, snapshots: list[Record]) -> bool:
+        return any(record.digest in self._unrecorded for record in snapshots) or super()._is_holder(snapshots)
+
+    async def files_to_unlink(self, dropped: Sequence[Record], places: Sequence[Place]) -> list[Place]:
+        """Return the files of dropped versions, without an ordinary replica whose database has later snapshots.
+
+        Its path must never be vacant: a program that opened it would fail, and would create an empty database there.
+        """
+        core = self._context.core
+        files = list(places)
+        for version in filter(is_database, dropped):
+            replicas = (place for place in files if place.published and _is_file_of(place, version))
+            place = next(replicas, None)
+            if place is None or not self._sources(core.streams.snapshots(version.name), []):
+                continue
+            with suppress(SporeError):
+                if private := await self._in_thread(partial(self.files.take_over, version, place, is_needed=True)):
+                    files.append(private)
+                    self._context.post(Withdrawn(place, TAKEN_OVER))
+            if self.state_of(version.name).path == place.path:
+                files.remove(place)
+        return files
 
     async def watch_files(self) -> None:
         """Find the replicas that need work although no record has arrived, until cancelled."""
@@ -213,7 +255,10 @@ class Replicas(Assembler):
             version, place = ordinary
             if await self._in_thread(partial(self._is_intact, place)):
                 is_needed = version.order < newest.order or place.path not in self._candidate_paths(newest)
-                if not await self._in_thread(partial(self.files.take_over, version, place, is_needed=is_needed)):
+                private = await self._in_thread(partial(self.files.take_over, version, place, is_needed=is_needed))
+                if private is not None:
+                    self._context.post(Withdrawn(place, TAKEN_OVER, aside=private))
+                elif stream not in self.files.notes:
                     return NoUpdate.IN_USE if is_needed else self._context.store.root / place.path
         return await self._in_thread(self.updater(records))
 
@@ -231,10 +276,9 @@ class Replicas(Assembler):
         user's own file counts if `successor` may replace it, as with `handover`.
         """
         core = self._context.core
-        ending = "/" + name.partition("/")[2]
         for version in reversed(self._live_versions(name)):
             for place in core.ctx.places(version.digest):
-                if place.private or not f"/{place.path}".endswith(ending):
+                if not _is_file_of(place, version):
                     continue
                 if place.published or (successor and core.policy.publication(successor, [place.path]).path):
                     return version, place
@@ -253,7 +297,7 @@ class Replicas(Assembler):
             if marks.is_paged(source):
                 if records := self.held(source):
                     return records
-            elif self._context.core.backlog.has_bytes(source.digest):
+            elif source.digest in self._unrecorded or self._context.core.backlog.has_bytes(source.digest):
                 return [source]
         return None
 
@@ -413,6 +457,12 @@ class Replicas(Assembler):
         if whole.state is State.LIVE:
             return occupant is not None and age_ms(index.hlc, now_ms) < VACATED_MS
         return age_ms(whole.hlc, now_ms) < VACATED_MS  # the file leaves the disk some time after its tombstone arrives
+
+
+def _is_file_of(place: Place, version: Record) -> bool:
+    """Whether a stored copy has a version's content, and is at a path of its name."""
+    ending = "/" + version.name.partition("/")[2]
+    return place.digest == version.digest and not place.private and f"/{place.path}".endswith(ending)
 
 
 def _arrival_poll_seconds(idle_seconds: float) -> float:
