@@ -65,7 +65,7 @@ class Note:
     ctime_ns: int = 0
     wal_bytes: int = 0
     wal_mtime_ns: int = 0
-    checksum: int | None = None  # of a database's pages; releases up to 0.5.0 noted none
+    checksum: int | None = None  # covers a database's pages; releases up to 0.5.0 noted none
     original_mtime_ns: int = 0
     kept_label: str = ""  # of the copy that keeps this content if another machine takes its writer's name
     is_whole: bool = False  # the file has a whole version, and not a snapshot of a stream

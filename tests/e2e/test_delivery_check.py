@@ -52,7 +52,7 @@ def put_directory(fleet: LocalFleet, source: Path, count: int, kind: str) -> Non
     fleet.spore("a", "put", str(source), "--kind", kind, "--name", f"models/{source.name}")
 
 
-def test_a_trainer_is_told_which_files_it_lacks_and_why() -> None:
+def test_a_trainer_reports_which_files_it_lacks_and_why() -> None:
     (port,) = free_ports(1)
     hosts = {"a": {}, "b": {**TRAINER, "max_bytes": "3 MB", "metrics_port": port}}
     with running(hosts, KINDS, env=without_metadata(), min_copies=1) as fleet:
