@@ -197,15 +197,15 @@ class SimBlobStore:
 
     # --- reading ---
 
-    def readable(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
-        """Whether this node can read the content. Calls `withdrawn` for recorded files that changed or are missing."""
+    def has_file(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
+        """Whether an intact file has the content. Calls `withdrawn` for recorded files that changed or are missing."""
         for place in self.disk.catalog.places(digest):
             if self.store.is_intact(place):
                 return True
             if self._remembered.get(place.path, place).digest == digest:
                 withdrawn(place)
         recent = [place for place in self._remembered.values() if place.digest == digest]
-        return any(self.store.is_intact(place) for place in recent) or self.disk.inline(digest)
+        return any(self.store.is_intact(place) for place in recent)
 
     def has_run(self, digest: Digest, run: ChunkRange) -> bool:
         """Whether these chunks of an artifact that is still being downloaded have arrived."""
@@ -280,7 +280,7 @@ class SimBlobStore:
         staged = self.staged.get(digest)
         if staged is not None and staged.complete:
             return True
-        return self.readable(digest, lambda place: None)
+        return self.has_file(digest, lambda place: None) or self.disk.inline(digest)
 
     def sync(self, work: Publishing, now_ms: int) -> tuple[list[tuple[Record, Place]], list[tuple[Record, str]]]:
         """Make the renames durable. An item fails if a user changed its file meanwhile."""

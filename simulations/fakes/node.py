@@ -514,7 +514,7 @@ class SimNode:
         self.later(between(self.random, 0, RESERVE_MS), self._held_checked, effect)
 
     def _held_checked(self, effect: f.CheckHeld) -> None:
-        held = tuple(digest for digest in effect.stays if self.reads(digest))
+        held = tuple(digest for digest in effect.stays if self._has_file(digest))
         self.handle(HeldChecked(effect.peer, effect.asked, held, effect.audit))
 
     def _set_timer(self, effect: f.SetTimer) -> None:
@@ -579,12 +579,16 @@ class SimNode:
         return PrivateCopy(self.blobstore.keep(digest, size, self.env.schedule.now_ms))
 
     def reads(self, digest: Digest) -> bool:
-        """Whether this node can read the content now. Reports changed or missing files to the core."""
+        """Whether this node can read the content now, from a file or from its WAL."""
+        return self._has_file(digest) or self.disk.inline(digest)
+
+    def _has_file(self, digest: Digest) -> bool:
+        """Whether an intact file has the content. Reports changed or missing files to the core."""
 
         def withdrawn(place: Place) -> None:
             self.later(0, self.handle, self.withdrawal(place, "the file was changed or removed"))
 
-        return self.blobstore.readable(digest, withdrawn)
+        return self.blobstore.has_file(digest, withdrawn)
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
         """Build the event for a lost file. On NFS, it names a peer's saved copy if the version is unreplicated."""

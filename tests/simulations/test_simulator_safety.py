@@ -6,8 +6,8 @@ from typing import get_args
 
 import pytest
 
-from protocol.effects import Answer
-from protocol.events import Event, GuestUp, PutsAhead, ReplicaFoldersKnown, ScopeChanged, VolumeMeasured
+from protocol.effects import Answer, CheckHeld
+from protocol.events import Event, GuestUp, HeldChecked, PutsAhead, ReplicaFoldersKnown, ScopeChanged, VolumeMeasured
 from simulations import run
 from simulations.checks.oracle import Request
 from simulations.scenarios import Case, build, build_case
@@ -145,3 +145,19 @@ def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image(
 )
 def test_the_oracle_accepts_a_loss_after_faults_destroy_all_holders(seed: int) -> None:
     assert not run("safety", seed=seed).violations
+
+
+def test_a_holder_does_not_confirm_content_that_only_its_wal_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = build_case(Case("first-light", seed=1, nodes=3, faults=()))
+    node = next(iter(world.nodes.values()))
+    node.start()  # alone, so that the entry stays in the WAL
+    digest = bytes(range(32))
+    world.clients.ask_put(node, "model/a", digest, 1 << 10)
+    world.schedule.run_until(5_000)
+    assert node.reads(digest)
+    assert not node.store.holds(digest)
+    answers: list[HeldChecked] = []
+    monkeypatch.setattr(node.core.audits, "on_held_checked", answers.append)
+    node.core.ctx.emit(CheckHeld("peer", (digest,), (digest,), audit=1))
+    world.schedule.run_until(10_000)
+    assert [answer.held for answer in answers] == [()]

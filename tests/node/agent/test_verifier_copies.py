@@ -33,6 +33,7 @@ def context_of(bench):
 def test_a_holder_confirms_only_an_unchanged_file_in_a_working_store(tmp_path, fault):
     bench = Bench(tmp_path)
     [(record, place)] = bench.publish(bench.arrive(b"weights"), None).done
+    bench.manifest.inline[record.digest] = b"weights"  # a WAL entry does not count
     context = context_of(bench)
     row = (place.digest, place.path, place.inode, place.size, place.mtime_ns)
     context.manifest.thread_catalog.stats_of.return_value = [row]
