@@ -38,11 +38,15 @@ class DeletedReplicas:
             self._declare(name, hlc)
 
     def on_vacated(self, place: Place) -> None:
-        """Record the deletion of a file if it was a replica. spore retracts a copy before it deletes one itself."""
-        if not (place.published and self.ctx.holds(place.digest)):
+        """Record the deletion of a replica, or of a predecessor's file that would otherwise return as one.
+
+        spore retracts a copy before it deletes one itself.
+        """
+        if not self.ctx.holds(place.digest):
             return
         for record in self.ctx.catalog.sharers(place.digest):
-            if place.path in self.policy.paths(record):
+            would_return = self.policy.lineages.is_from_predecessor(record) and self.policy.wants(record)
+            if (place.published or would_return) and place.path in self.policy.paths(record):
                 self.note(record.name, record.hlc)
 
     def reconcile(self, record: Record) -> None:

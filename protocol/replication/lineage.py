@@ -249,6 +249,14 @@ class Lineages:
             return False
         return any(map(self._is_foreign, self._earlier_states(record)[:1]))
 
+    def is_from_predecessor(self, version: Record) -> bool:
+        """Whether another store wrote a per-node version under our name, even if our own file has its content."""
+        if version.origin != self.ctx.node or not is_per_node_file(self.ctx, version.name):
+            return False
+        if store := _store_of(version):
+            return store != self._store
+        return self._is_from_former_store(version)
+
     def _is_foreign(self, state: Record) -> bool:
         """Whether this machine provably has not written a state, and has no file that succeeds it."""
         return bool(_store_of(state) or self._is_from_former_store(state)) and not self.knows(state)

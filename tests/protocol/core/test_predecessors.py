@@ -9,6 +9,7 @@ import pytest
 from protocol import events as e
 from protocol.clock import utc_label
 from protocol.composites import NEEDS, Position, index_name
+from protocol.effects import Publish
 from protocol.fleet import Host, Kind
 from protocol.names import called, check_name, name_apart
 from protocol.replication.conflicts import UNTIL, set_apart
@@ -17,7 +18,7 @@ from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.retention.predecessors import retire_history
 from protocol.streams import pruning
 from protocol.values import SNAPSHOT_MARK, Holding, Record
-from tests.support.cores import Bench, fleet, record, store_of
+from tests.support.cores import Bench, fleet, only, place, record, store_of
 
 FLEET = fleet(
     Host("alpha", address="alpha:7946", role="training"),
@@ -239,3 +240,17 @@ def test_a_whole_version_continues_a_first_snapshot_that_is_still_being_committe
     beta.handle(beta.put(name, 1, watched=False, meta=(("pages", "sqlite"), (NEEDS, ""))))
     write(beta, "database", 2)
     assert keeps(trainer(*states_of(beta.core.ctx, NAME)))
+
+
+@pytest.mark.parametrize("is_root_lost", [False, True])
+def test_a_predecessors_file_that_the_user_deletes_at_its_own_path_is_not_delivered(is_root_lost: bool) -> None:
+    old = write(machine("old"), "file", 1)
+    own_file = place("x.db", 1)
+    trainers = fleet(Host("beta", address="beta:7946", role="training"), kinds=FLEET.kinds)
+    beta = Bench("beta", trainers, store_of("new"))
+    held = Holding("beta", store_of("old" if is_root_lost else "new"), old.digest, old.hlc)
+    beta.has(old, held, *copies(old), places=[own_file]).boot().connect("alpha", "gamma")
+    beta.done(e.Withdrawn(own_file, "the file was removed", vacated=True))
+    assert beta.core.policy.places_here(old) == is_root_lost
+    (publish,) = only(beta.done(e.Follow(1, NAME)), Publish)
+    assert [item.path for item in publish.items] == ["x.db"]
