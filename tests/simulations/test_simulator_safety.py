@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import get_args
 
 import pytest
 
 from protocol.effects import Answer, CheckHeld
-from protocol.events import Event, GuestUp, HeldChecked, PutsAhead, ReplicaFoldersKnown, ScopeChanged, VolumeMeasured
+from protocol.events import (
+    Event,
+    GuestUp,
+    HeldChecked,
+    PutsAhead,
+    ReplicaFoldersKnown,
+    RowsContained,
+    ScopeChanged,
+    VolumeMeasured,
+)
 from simulations import run
 from simulations.checks.oracle import Request
 from simulations.scenarios import Case, build, build_case
@@ -29,13 +39,14 @@ def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
 
 
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
-    """The events of streams need that scenario. Real agents cover guests, and the hint that prefetches rows."""
+    """Streams and clean-ups need their scenarios. Real agents cover guests, and the hint that prefetches rows."""
     elsewhere = {GuestUp, ScopeChanged, PutsAhead, VolumeMeasured}  # test_simulator_sizes.py covers the last
     elsewhere.add(ReplicaFoldersKnown)  # see test_simulator_replicas.py
+    elsewhere.add(RowsContained)  # simulated content has no rows, so real agents cover renamed databases
     absent = set(get_args(Event)) - elsewhere - {event for world in worlds for event in world.env.events}
-    for seed in SEEDS:
+    for seed, scenario in product(SEEDS, ("streams", "cleanups")):
         if absent:
-            world = build("streams", None, seed)
+            world = build(scenario, None, seed)
             world.run()
             absent -= world.env.events.keys()
     assert absent == set()
