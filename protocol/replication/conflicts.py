@@ -26,7 +26,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
 from protocol.replication import withholding
-from protocol.replication.lineage import descends, has_later_kept_snapshot, is_per_node_file, kept_label, session_of
+from protocol.replication.lineage import descends, is_per_node_file, kept_label, session_of
 from protocol.replication.removals import removed_of
 from protocol.values import (
     CONFLICT_OF,
@@ -153,7 +153,7 @@ def is_delivered(ctx: Context, copy: Record) -> bool:
     """
     if withholding.WITHHELD_MARK in copy.meta or UNTIL in dict(copy.meta):
         return False
-    return is_per_node_file(ctx, copy.name) and not has_later_kept_snapshot(ctx, copy)
+    return is_per_node_file(ctx, copy.name)
 
 
 def conflict_of(ctx: Context, version: Record) -> Record | None:

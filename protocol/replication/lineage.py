@@ -91,32 +91,6 @@ def states_of(ctx: Context, name: str) -> list[Record]:
     return sorted(live, key=lambda state: state.order, reverse=True)
 
 
-def has_later_kept_snapshot(ctx: Context, copy: Record) -> bool:
-    """Whether the machine that wrote a kept database also left a later snapshot, which is kept under another label.
-
-    Only the states of older releases have different labels.
-    """
-    if session_of(copy) or not is_database(copy) or not copy.name.startswith(f"{copy.conflict_of}~{copy.origin}"):
-        return False
-    folder = copy.name.rpartition("/")[0]
-    indexes = ctx.catalog.below(f"{INDEX_KIND}/{folder}", EPOCH_RECORDS_MAX)
-    later = (index for index in indexes if index.hlc > copy.hlc and not session_of(index))
-    kept = (index for index in later if called(index.name) == f"{copy.conflict_of}~{kept_label(index)}")
-    return any(are_from_one_store(ctx, copy, index) for index in kept)
-
-
-def are_from_one_store(ctx: Context, version: Record, index: Record) -> bool:
-    """Whether one machine of an older release wrote a whole version and a snapshot, which do not mention each other.
-
-    The version has only a lineage and the snapshot only a store. The machine's holding of the version links the two.
-    """
-    if session_of(version):
-        return False
-    stated = (text_in(version.meta, LINEAGE), _store_of(index))
-    stores = (holding.store for holding in ctx.catalog.statements(version.digest))
-    return any((lineage_of(store), store.hex()[:STORE_HEX]) == stated for store in stores)
-
-
 def _is_snapshot(record: Record) -> bool:
     return is_index(record.name) and record.kind != WATCH_KIND and bool(text_in(record.meta, PAGES))
 

@@ -17,7 +17,7 @@ from protocol.composites import AFTER, artifact_name, is_index, position_of
 from protocol.events import Declare
 from protocol.names import called, is_composite, name_apart
 from protocol.replication import conflicts
-from protocol.replication.lineage import are_from_one_store, descends, kept_label, session_of, states_of
+from protocol.replication.lineage import descends, kept_label, session_of, states_of
 from protocol.retention.live_retention import LivePolicy
 from protocol.streams import pruning
 from protocol.streams.marks import is_paged
@@ -46,8 +46,6 @@ def last_states(view: StreamView, former: Sequence[Record]) -> list[Record]:
     last = []
     for state in former:
         if any(conflicts.continues(view.ctx, newer, state) for newer in reversed(stored)):
-            continue
-        if not session_of(state) and any(are_from_one_store(view.ctx, newer, state) for newer in stored):
             continue
         last.append(state)
         if _is_stored(view, state):

@@ -36,14 +36,20 @@ def play(fleet: LocalFleet, played: list[str]) -> None:
 
 
 def games_in(root: Path, *, in_wal_mode: bool = False) -> list[str]:
+    """List the games of all files. A replaced machine of 0.5.0 leaves a version and a snapshot, which count as one."""
     games = []
+    kept = set()
     with suppress(OSError, sqlite3.OperationalError):  # the file is being replaced
         for path in root.glob("peers/**/*.db"):
             with closing(sqlite3.connect(f"file:{path}?mode={'rw' if in_wal_mode else 'ro'}", uri=True)) as database:
                 if in_wal_mode:
                     database.execute("PRAGMA journal_mode=WAL")
-                games += [game for (game,) in database.execute("SELECT id FROM games")]
-    return sorted(games)
+                found = [game for (game,) in database.execute("SELECT id FROM games")]
+            if "~" in path.name:
+                kept.update(found)
+            else:
+                games += found
+    return sorted([*games, *kept])
 
 
 def finds(fleet: LocalFleet, node: str, games: list[str], *, in_wal_mode: bool = False) -> None:

@@ -158,7 +158,8 @@ def test_the_pre_existing_databases_of_two_machines_are_two_records() -> None:
 
 @pytest.mark.parametrize("store", ["old", "another"])
 @pytest.mark.parametrize("offset", [-1, 1])
-def test_an_older_releases_version_and_snapshot_give_one_file_for_each_machine(offset: int, store: str) -> None:
+def test_an_older_releases_version_and_snapshot_are_both_kept(offset: int, store: str) -> None:
+    """One store id proves nothing, because two machines may have started from one image."""
     whole = record(NAME, 1)
     whole = replace(whole, meta=((LINEAGE, lineage_of(store_of("old"))), SNAPSHOT_MARK, (UNSEEN, f"0-{whole.hlc}")))
     meta = ((NEEDS, ""), ("pages", "sqlite"), (STORE, store_of(store).hex()[:8]))
@@ -172,7 +173,7 @@ def test_an_older_releases_version_and_snapshot_give_one_file_for_each_machine(o
     alpha.told("gamma", written, new)
     for _ in range(20):
         alpha.tick(10_000)
-    expected = {max(whole.hlc, index.hlc)} if store == "old" else {whole.hlc, index.hlc}
+    expected = {whole.hlc, index.hlc}
     assert {copy.hlc for copy in kept(alpha) if alpha.core.policy.wants(copy)} == expected
 
 
