@@ -214,4 +214,6 @@ def test_part_of_a_remote_directory_is_fetched_without_the_rest(tmp_path: Path) 
         assert printed_code(refused.stderr) == "not_found"
         assert "has no file none" in refused.stderr
         staging = fleet.nodes[other].root / ".spore/staging"
-        assert [path for path in staging.rglob("*") if path.is_file()] == []
+        files_there = (path for path in staging.rglob("*") if path.is_file())
+        assert [path for path in files_there if not path.name.startswith("draft-")] == []
+        fleet.until(lambda: not list(staging.rglob("draft-*")), "no temp file stays", GENEROUS_SECONDS)
