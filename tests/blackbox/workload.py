@@ -133,7 +133,11 @@ class User:
 
     def rename_file(self) -> None:
         if batches := self._batches():
-            self._rename(self._random.choice(batches), self._new_path("data", ".npz"))
+            old = self._random.choice(batches)
+            new = self._new_path("data", ".npz")
+            old_name = self._files[old].name
+            self._rename(old, new)
+            self._oracle.renamed(old_name, self._files[new].name)
 
     def rename_run(self) -> None:
         """Rename the run directory. Training continues in the renamed directory."""

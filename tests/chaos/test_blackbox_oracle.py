@@ -226,3 +226,13 @@ def test_a_run_keeps_its_best_progress_and_its_result_within_the_bound(
 @pytest.mark.parametrize(("read", "expected"), [("new 9", []), ("torn", [Rule.WRONG]), ("", [Rule.STALE])])
 def test_a_trainer_resumes_from_a_whole_save(restarted: RunHistory, read: str, expected: list[Rule]) -> None:
     assert [violation.rule for violation in restarted.judge_resumed(read, step=1)] == expected
+
+
+def test_a_renamed_file_needs_its_content_and_copies_under_one_of_its_names(oracle: Oracle) -> None:
+    final = "model/models/final.pth"
+    assert judged(oracle, {final: "third"}) == [Rule.LOST]
+    oracle.renamed(NAME, final)
+    assert judged(oracle, {final: "third"}) == []
+    assert judged(oracle, {final: "third"}, copies=1) == [Rule.UNDER_REPLICATED]
+    assert judged(oracle, {final: "first"}) == [Rule.STALE]
+    assert judged(oracle, {}) == [Rule.LOST]
