@@ -43,6 +43,9 @@ class Code(StrEnum):
     # The user or the agent lacks a permission.
     # Remedy: Use the agent's user or group, correct the file's mode, or extend `allowed_paths`.
     PERMISSION_DENIED = auto()
+    # The agent could not read a file of a run, so the snapshots lack that file.
+    # Remedy: Run the agent as the file's owner, make the file readable, or list it in `.sporeignore`.
+    UNREADABLE = auto()
     # The request exceeds a fixed size or count.
     # Remedy: Split the request. The message names the limit.
     LIMIT_EXCEEDED = auto()

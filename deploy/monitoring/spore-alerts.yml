@@ -64,6 +64,13 @@ groups:
           summary: "{{ $labels.node }} accepts no replicas because its disk limit is reached"
           action: "free space, or raise max_disk_usage_percent in its hosts file entry"
 
+      - alert: SporeFileUnreadable
+        expr: spore_unreadable_paths > 0
+        labels: {severity: page}
+        annotations:
+          summary: "the agent on {{ $labels.node }} cannot read some files, so they have no copy"
+          action: "run spore status on the node for the paths and the remedy"
+
       - alert: SporeNotDelivered
         # A large download takes long without any fault.
         expr: spore_undelivered_seconds{code!~"in_progress|queued"} > 120 or spore_undelivered_seconds > 3600

@@ -36,6 +36,7 @@ from node.agent.runs import RunLeases
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.transport_setup import TransportSetup
+from node.agent.unreadable_files import UnreadableFiles
 from node.backup.scheduler import BackupScheduler
 from node.bulk.server import BulkServer, Hooks
 from node.bulk.transfers import TransferHooks, Transfers
@@ -134,7 +135,10 @@ class Agent(AgentContext):
         self.absent_content = AbsentContent(self)
         self.database_lags = DatabaseLags(self, self.live, self.watches, self.external)
         self.delivery_monitor = DeliveryMonitor(self, self.live.replicas, self.directories.replicas)
-        self.alerts = Alerts(self, self.run_monitor, self.absent_content, self.database_lags, self.delivery_monitor)
+        self.unreadable = UnreadableFiles(self, self.watches)
+        self.alerts = Alerts(
+            self, self.run_monitor, self.absent_content, self.database_lags, self.delivery_monitor, self.unreadable
+        )
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
@@ -571,4 +575,5 @@ class Agent(AgentContext):
 
     async def render_metrics(self) -> bytes:
         runs = await self.run_monitor.recent_in_turns()
-        return self.metrics.render(self, runs, await self.exposure(), self.delivery_monitor)
+        unreadable = await self.unreadable.current()
+        return self.metrics.render(self, runs, await self.exposure(), self.delivery_monitor, len(unreadable))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from node.agent.absent_content import AbsentContent
 from node.agent.database_lags import DatabaseLags
 from node.agent.delivery.monitor import DeliveryMonitor
+from node.agent.unreadable_files import UnreadableFiles
 from node.alerts.delivery import deliver
 from node.alerts.payload import notice_of_test, payload_of
 from node.alerts.settings import AlertSettingsError, Settings, load_settings
@@ -21,7 +22,7 @@ from node.runtime import procedures
 from node.runtime.polling import next_poll
 from protocol.alerts import cluster
 from protocol.alerts.monitor import Inputs, Monitor
-from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, Role
+from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, Role
 from protocol.alerts.sender import POLL_MS, Failure, Sender
 from protocol.alerts.values import Notice
 from protocol.effects import Report
@@ -53,7 +54,9 @@ class Alerts:
         absent: AbsentContent,
         lags: DatabaseLags,
         delivery: DeliveryMonitor,
+        unreadable: UnreadableFiles,
     ) -> None:
+        self._unreadable = unreadable
         self._delivery = delivery
         self._lags = lags
         self._absent = absent
@@ -172,7 +175,7 @@ class Alerts:
             context.spawn(context.persist(self._scan), permanent="periodic: scan_for_alerts")
 
     async def _publish_conditions(self) -> None:
-        """Tell the senders while this node's certificate is about to expire, a database lags or a file is missing."""
+        """Tell the senders while this node's certificate is about to expire, or a file has a problem."""
         context, identity = self._context, self._context.contexts.identity
         self._inputs.authority_expires_ms = 1000 * describe_ca(identity.authority_pem).not_after
         facts, name = identity.facts, renewed_name(context.node)
@@ -180,17 +183,15 @@ class Alerts:
         known = context.core.ctx.current(name)
         stated = known.meta if known is not None else ()
         expires = facts.not_after if is_expiring else None
-        lagging = self._lags.alert_text()
-        undelivered = self._delivery.alert_text()
-        before = (number_in(stated, EXPIRES), text_in(stated, LAGGING), text_in(stated, UNDELIVERED))
-        if before != (expires, lagging, undelivered):
+        texts = {
+            LAGGING: self._lags.alert_text(),
+            UNDELIVERED: self._delivery.alert_text(),
+            UNREADABLE: await self._unreadable.alert_text(),
+        }
+        stated_texts = {field: text_in(stated, field) for field in texts}
+        if number_in(stated, EXPIRES) != expires or stated_texts != texts:
             expiry = ((EXPIRES, facts.not_after),) if is_expiring else ()
-            meta = (
-                ("authorities", known_authorities(identity)),
-                *expiry,
-                (LAGGING, lagging),
-                (UNDELIVERED, undelivered),
-            )
+            meta = (("authorities", known_authorities(identity)), *expiry, *texts.items())
             await procedures.declare(context, Declare(0, name, meta))
 
     # --- sending ---

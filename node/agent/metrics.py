@@ -40,6 +40,8 @@ GAUGES = {
     "spore_unprotected_files": "files in the root that are not protected, as of the last scan",
     # Investigate if it grows.
     "spore_unprotected_bytes": "bytes of those files",
+    # Investigate if it is above 0. `spore status` names the paths and the remedy.
+    "spore_unreadable_paths": "files and directories that have no copy because the agent cannot read them",
     # Investigate if it stays above 0. `spore status` names the files and the causes.
     "spore_undelivered_files": "files that this node wants, and that are missing or behind in its root",
     # Investigate if it is 1 and nobody plans to stop the node. Run `spore drain --undo`.
@@ -111,11 +113,17 @@ class Metrics:
     """Reads the gauges at each scrape. The first scrape imports the libraries, since most agents are never scraped."""
 
     def render(
-        self, context: AgentContext, runs: list[RunHealth], exposure: Exposure, monitor: DeliveryMonitor
+        self,
+        context: AgentContext,
+        runs: list[RunHealth],
+        exposure: Exposure,
+        monitor: DeliveryMonitor,
+        unreadable: int,
     ) -> bytes:
         from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
         registry, values = CollectorRegistry(), self._read(context, exposure)
+        values["spore_unreadable_paths"] = unreadable
         delivery = monitor.facts()
         values["spore_undelivered_files"] = delivery["undelivered"]
         undelivered = Gauge(*UNDELIVERED, labelnames=["name", "state", "code"], registry=registry)

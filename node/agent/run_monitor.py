@@ -186,7 +186,7 @@ class RunMonitor:
             self._end_quiet(followed)
             return False  # later saves are another attempt's
         now = time.monotonic()
-        if now < followed.quiet_until:
+        if now < followed.quiet_until and not self._obstacles.unreadable(followed.tracker.run):
             return False
         progress, why = self._observe(followed)
         has_unsent_save = progress.current != progress.durable

@@ -57,7 +57,7 @@ class Obstacles:
         """Return why a change to a run lacks its copies, or nothing if none does."""
         if not self._context.core.backlog.is_alone and (rejection := rejection_reason(self._context)):
             return Reason(Code.REVOKED, rejection)
-        if why := self._why_not_in_snapshot(run, progress):
+        if why := self.unreadable(run) or self._why_not_in_snapshot(run, progress):
             return why
         view = self._context.core.streams
         why = why_share_is_blocked(view, progress.unfinished) if progress.unfinished else NO_REASON
@@ -75,6 +75,13 @@ class Obstacles:
         if (rate := self.uplink.bytes_per_second) is not None:
             return Reason(Code.IN_PROGRESS, f"the link carries {rate / 1e6:.3g} MB/s")
         return why
+
+    def unreadable(self, run: str) -> Reason:
+        """Name a file of a run that this agent cannot read, with the remedy. Return nothing if there is none."""
+        for watch in self._watches_of(run):
+            for path, why in watch.unreadable.items():
+                return Reason(Code.UNREADABLE, f"{path or 'the directory'} {why}")
+        return NO_REASON
 
     def space_alert(self, run: str) -> str:
         """Return the warning that a save was given up to leave disk space for the trainer, or ""."""

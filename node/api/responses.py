@@ -487,6 +487,7 @@ class Status(TypedDict):
     delivery: DeliveryStatus
     role_notice: str  # a message if the kinds leave out this node's role; otherwise empty
     unprotected: Unprotected
+    unreadable: dict[str, Reason]  # for at most 100 paths that the agent cannot read, the cause and the remedy
     members: MemberCounts
     catching_up: bool  # the node still lacks much of the cluster's metadata
     healthy: bool  # false after a failed disk write; the node then accepts nothing

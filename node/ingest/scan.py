@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
+from node.host.accounts import permission_denied
 from node.ingest.checkpoints.matcher import CheckpointMatcher
 from node.ingest.patterns import KindPatterns, reserved, sidecar_base
 from node.ingest.sqlite.snapshot import try_exclusive_use
@@ -292,7 +293,7 @@ def _unsupported(path: str, why: str) -> Refused:
 def _unreadable(path: str, error: OSError) -> Refused:
     advice = "the next scan retries it"
     if error.errno in (errno.EACCES, errno.EPERM):
-        advice = "give the agent's user read permission"
-    elif error.errno in (errno.EMFILE, errno.ENFILE):
+        return Refused(path, Reason(Code.PERMISSION_DENIED, f"{path[:80]!r} {permission_denied()}"))
+    if error.errno in (errno.EMFILE, errno.ENFILE):
         advice = "raise the limit of open files"
     return Refused(path, Reason(code_of(error), f"{path[:80]!r} cannot be read ({error.strerror}); {advice}"))

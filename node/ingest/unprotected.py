@@ -188,6 +188,15 @@ class Unprotected:
         await _ends_within(self._refresh_in_thread(rescan, self._refresh), REFRESH_SECONDS_MAX)
         return self
 
+    async def unreadable(self) -> list[str]:
+        """Return an example of each group of files that the agent may not read. Usually this reads no disk."""
+        denied = {path for path, each in self._blocked.copy().items() if each.why.code is Code.PERMISSION_DENIED}
+        denied.discard("lost+found")  # a root that is a mount point has one, which only the superuser may read
+        if not denied:
+            return []
+        await self.now()
+        return [group.example for group in self.groups if group.reason == "unreadable" and group.example in denied]
+
     def recount(self, until: float) -> None:
         for count in (self.count, self._aside):
             count.recount(until)
@@ -268,11 +277,13 @@ class Unprotected:
             return "unreadable", 0
         if stat.S_ISLNK(status.st_mode):
             return "link", 0
+        is_denied = blocked.why.code is Code.PERMISSION_DENIED  # for a checkpoint, that may concern a file in it
         if stat.S_ISDIR(status.st_mode) and blocked.size_bytes is not None:
-            return "incomplete", blocked.size_bytes
+            return "unreadable" if is_denied else "incomplete", blocked.size_bytes
         if stat.S_ISDIR(status.st_mode):  # still blocked only if a recent scan reported it
             found = blocked.scans >= self._scans - 1
-            return (_fault(full, os.R_OK | os.X_OK), 0) if found else None
+            fault = "unreadable" if is_denied else _fault(full, os.R_OK | os.X_OK)
+            return (fault, 0) if found else None
         if blocked.why == WAITING and not status.st_size:
             return None  # an empty file that will become a database; its first write is detected
         reasons: dict[str, Category] = {OPEN: "open", WAITING: "waiting"}

@@ -67,6 +67,7 @@ class Restored:
     kept: list[str] = field(default_factory=list)  # local data that stays although it differs from the snapshot
     missing: dict[str, str] = field(default_factory=dict)  # why each of these paths was not restored
     older: list[str] = field(default_factory=list)  # with `missing`: the older snapshots that have no known damage
+    unreadable: dict[str, str] = field(default_factory=dict)  # why the snapshot's writer could not read these paths
 
     def require_whole(self, warn: Callable[[str], None]) -> None:
         """Name each missing path, and raise CommandError if there is one."""
@@ -76,6 +77,9 @@ class Restored:
             lacking = f"{counted(len(self.missing), 'path')} could not be restored"
             message = f"{self.name} is incomplete: {lacking}; {advice_on_damage(self.older)}"
             raise CommandError(message, code=Code.UNAVAILABLE)
+        if self.unreadable:
+            message = f"{self.name} is incomplete, because the agent on {self.node} could not read all of its files"
+            raise CommandError(f"{message}; only that machine has them", code=Code.UNREADABLE)
 
 
 def advice_on_damage(older: list[str]) -> str:
@@ -344,7 +348,8 @@ class _Job:
         if self.only is not None:
             return self._restore_selection(source, row, self.only)
         work = f"{self.root}/{RESTORING}"
-        listing, aside = source.listing(), self._aside(row)
+        listing = self._listing(source, row)
+        aside = self._aside(row)
         unfinished = rename_unfinished(listing)
         own = self._own(source, listing)
         checkpoints = (
@@ -383,7 +388,8 @@ class _Job:
     def _restore_selection(self, source: Source, row: Row, only: Selection) -> Restored:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
         staged = f"{self.root}/{RESTORING}/{SELECTED}"
-        listing, aside = source.listing(), self._aside(row)
+        listing = self._listing(source, row)
+        aside = self._aside(row)
         unfinished = rename_unfinished(listing)
         whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
         if only.names_only_files_of(listing):
@@ -399,6 +405,13 @@ class _Job:
         if not only.has(row["checkpoint"]):
             row |= {"checkpoint": "", "step": None}
         return self._result(row, listing, list(filter(listing.get, unfinished)), fetched_bytes, aside, plan)
+
+    def _listing(self, source: Source, row: Row) -> Listing:
+        """Read a snapshot's listing, and name the paths that its writer could not read."""
+        listing = source.listing()
+        for path, why in listing.index.unreadable.items():
+            self.warn(f"{path or 'the directory'} is missing or outdated in the snapshot: on {row['node']}, it {why}")
+        return listing
 
     def _aside(self, row: Row) -> Aside:
         """Return the handler of local data for the restore of a snapshot."""
@@ -446,6 +459,11 @@ class _Job:
             self.warn(f"{path} was copied while it was open for writing, so it may be incomplete")
         if row["partial"]:
             self.warn("the directory was still being read when this snapshot was taken, so it lacks some changes")
+        unreadable = {
+            path: why
+            for path, why in listing.index.unreadable.items()
+            if self.only is None or self.only.has(path) or path in listing.folders
+        }
         facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}
         return Restored(
             self.name,
@@ -454,6 +472,7 @@ class _Job:
             set_aside=aside.paths,
             aside=aside.directory,
             kept=plan.kept,
+            unreadable=unreadable,
         )
 
     def _extra(self, plan: Plan) -> list[str]:

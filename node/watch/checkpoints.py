@@ -170,7 +170,7 @@ def inspect(
     findings = examine(checkpoint, framework, stamps)
     lacks = findings.open_file or findings.lacks
     if lacks.endswith(UNREADABLE):
-        raise PermissionError(errno.EACCES, f"{lacks.removesuffix(UNREADABLE)}is not readable")
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), f"{folder}")
     objection = Objection.CONFIRMED
     if findings.lacks and framework.rules and _has_intact_files(checkpoint):
         objection = weigh_objection(checkpoint, is_selected)

@@ -30,12 +30,12 @@ from node.watch.saves import Save, SaveFinder
 from node.watch.scan import Changes, FolderChanges
 from node.watch.staging import Batch
 from node.watch.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
-from protocol.errors import Code
+from protocol.errors import Code, Reason
 from storage.snapshots.listing import joined
 
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 ALWAYS_REREAD_BYTES = 64 << 20  # a larger continuous file is not read again for files that do not resemble a save
-_UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE)
+_UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
 
 
 class RunReader(ChangeReader):
@@ -168,6 +168,8 @@ class RunReader(ChangeReader):
             if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
                 if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
                     self._keep_copies(save, save.files.keys() - {path})
+                elif failure.why.code is Code.PERMISSION_DENIED and save.paths != [path]:
+                    failure.why = Reason(failure.why.code, f"is not stored, because {path} {failure.why}")
                 raise failure
             self._update.defer(path, failure.why, failure.seconds)
         for step in checkpoints:

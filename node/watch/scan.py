@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from node.host.accounts import permission_denied
 from node.ingest.stability import is_database
 from node.watch.access import Access
 from node.watch.exclusions import Scope, excluded_below, exclusion, scope_in
@@ -228,6 +229,8 @@ def unreadable(error: OSError) -> Reason:
     """Return the reason that the user sees for a path that could not be read."""
     if isinstance(error, _UnmountedError):
         return UNMOUNTED
+    if error.strerror == os.strerror(errno.EACCES):  # spore's own refusals state their cause
+        return permission_denied()
     return Reason(code_of(error), f"cannot be read ({error.strerror}); fix that, or add it to .sporeignore")
 
 

@@ -30,7 +30,7 @@ from node.watch.removals import Removals
 from node.watch.root import Root
 from node.watch.run_reader import RunReader
 from node.watch.save_names import resembles_save
-from node.watch.scan import NO_STAMP, Changes, FolderChanges, Hints, Scanner
+from node.watch.scan import NO_STAMP, Changes, FolderChanges, Hints, Scanner, unreadable
 from node.watch.settings import Settings
 from node.watch.staging import OutsideLinks, Staging, UnfinishedCopies
 from node.watch.unclosed import UnclosedFiles
@@ -38,7 +38,7 @@ from node.watch.update import Update
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.steps import newest_of
 from storage.archive.tree import clamp_time_ns
-from storage.snapshots.index import CHECKPOINTS_MAX
+from storage.snapshots.index import CHECKPOINTS_MAX, UNREADABLE_MAX
 from storage.snapshots.listing import Listing, joined
 from storage.snapshots.packs import to_rewrite
 
@@ -104,6 +104,7 @@ class Snapshotter:
         With `only_for_checkpoints`, nothing is read unless a checkpoint has changed. The watch asks for that above its
         rate limit for snapshots, which must not delay a save.
         """
+        unreadable_before = self._update.unreadable
         update = Update()
         self._update = update
         self.capture.begin_update(settings, self.lost.numbers)  # no new entry may use a part that the cluster has lost
@@ -113,9 +114,12 @@ class Snapshotter:
                 if not update.trouble:
                     unclosed = self._scan_and_read(hints, only_for_checkpoints, self.root.is_replaced(status))
                     self._reconcile_index(status, unclosed)
+                    self._record_unreadable(unreadable_before)
         except OSError as error:
             why = f"cannot be read ({error.strerror}); mount or restore it, or `spore unwatch` it"
             update.trouble = Reason(Code.STORE_UNAVAILABLE, why)
+            if isinstance(error, PermissionError):
+                update.pending[""] = unreadable(error)
         self.capture.end_update(update.pending)
         return update
 
@@ -284,6 +288,19 @@ class Snapshotter:
             self._update.trouble = self.root.trouble(status)  # a restore may have begun meanwhile
         if not self._update.trouble:
             self.root.accept(status)  # remembers the device and inode, to notice an unmount later
+
+    def _record_unreadable(self, before: Mapping[str, Reason]) -> None:
+        """Name the unreadable paths in the index, for a restore. A path that was not tried again stays unreadable."""
+        pending = self._update.pending
+        for path, why in before.items():
+            if pending.get(path, pending.get(parent_of(path))) is QUEUED:
+                pending[path] = why
+        found = sorted(self._update.unreadable.items())
+        named: dict[str, str] = dict(found[:UNREADABLE_MAX])
+        if others := found[UNREADABLE_MAX:]:
+            named["*"] = f"stands for {len(others):,} more unreadable paths"
+        self.listing.changed |= named != self.listing.index.unreadable
+        self.listing.index.unreadable = named
 
     def _mark_unclosed(self, unclosed: UnclosedFiles) -> None:
         """Mark the files as incomplete that were listed before `spore run` recorded them as unclosed.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from protocol.errors import NO_REASON, Reason
+from protocol.errors import NO_REASON, Code, Reason
+
+UNREADABLE_CODES = (Code.PERMISSION_DENIED, Code.UNSUPPORTED_FILE, Code.IO_ERROR)  # waiting does not help with these
 
 
 @dataclass(slots=True)
@@ -28,3 +30,8 @@ class Update:
 
     def retry_within(self, seconds: float) -> None:
         self.retry_seconds = min(self.retry_seconds, seconds)
+
+    @property
+    def unreadable(self) -> dict[str, Reason]:
+        """The pending paths that no snapshot will have until somebody acts."""
+        return {path: why for path, why in self.pending.items() if why.code in UNREADABLE_CODES}

@@ -98,6 +98,7 @@ class Watch:
         self._started_ms = context.now_ms()
 
         self.pending: dict[str, Reason] = {"": FIRST_SCAN}  # by relative path: why no snapshot has its current state
+        self.unreadable: dict[str, Reason] = {}  # the pending paths that stay so until somebody acts
         self.trouble = NO_REASON  # why the last update committed nothing at all
         self.excluded: list[str] = []  # the secrets, and the symlinks that lead out of the directory
         self.lags = WatchedLags()
@@ -482,6 +483,7 @@ class Watch:
         self.pending = {path: why for path, why in update.pending.items() if why is not NO_FILES}
         if update.trouble:
             self.pending[""] = update.trouble
+        self.unreadable = update.unreadable
         if any(why.code in (Code.FILE_IN_USE, Code.FILE_CHANGING) for why in self.pending.values()):
             self.written_at = time.time()
         is_temporary = update.trouble.code in (Code.QUEUED, Code.IN_PROGRESS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, NodeReport, stated_problems
+from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, NodeReport, stated_problems
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
 from protocol.gossip.members import Membership
 from protocol.names import RESERVED_KIND, called, is_composite
@@ -23,6 +23,7 @@ AUTHORITY = "the certificate authority"  # no node has this name
 _LAGS = (  # the meta field in which a node reports each, its event and its message
     (LAGGING, Event.DATABASE_LAGGING, "commits on {node} are not durable after a minute, in {text}"),
     (UNDELIVERED, Event.NOT_DELIVERED, "on {node}, {text}. `spore status` there lists all such files"),
+    (UNREADABLE, Event.FILE_UNREADABLE, "data on {node} has no copy: {text}. `spore risk` there lists all such files"),
 )
 
 
@@ -112,7 +113,7 @@ def _shortage_of(view: StreamView, row: Member, report: NodeReport, was_sent: bo
 
 
 def observe_lags(view: StreamView, found: Observation) -> None:
-    """Add an alert for each node that reports a lagging database or a missing file. Its loss is no recovery."""
+    """Add an alert for each node that reports a lagging, missing or unreadable file. Its loss is no recovery."""
     for record in stated_problems(view.ctx):
         node = record.origin
         for field, event, message in _LAGS:

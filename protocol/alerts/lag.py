@@ -13,6 +13,7 @@ from protocol.streams.view import StreamView
 ADVICE_SECONDS = 5.0  # above this lag, `status` and `doctor` say what to do
 ALERT_SECONDS = 60.0
 RECOVERY_MS = 70_000  # a lag that falls with each snapshot and then grows again thus causes only one alert
+TEXT_BYTES_MAX = 700  # shares a record's 2,048 bytes of metadata with the node's other problems
 INTERVAL_FACTOR = 1.5  # a periodic copy needs some time beyond its interval
 
 
@@ -40,7 +41,7 @@ class LagReport:
             self.text = ""
         for lag in lags:
             if lag.exceeds(ALERT_SECONDS) and _can_become_durable(view, lag.name, has_bucket):
-                self.text = self.text or printable(f"{lag.name[:200]}: {lag.advice}")
+                self.text = self.text or printable(f"{lag.name[:200]}: {lag.advice}", TEXT_BYTES_MAX)
                 self._until_ms = view.ctx.now_ms + RECOVERY_MS
 
 

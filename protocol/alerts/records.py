@@ -5,7 +5,7 @@
 
 A node whose certificate is about to expire adds `expires` to `spore/renewed/NODE`, which a guest may write too.
 A node with a lagging database adds `lagging` there, because released nodes accept no other record about a guest.
-A node that lacks a wanted file adds `undelivered`.
+A node that lacks a wanted file adds `undelivered`, and one that cannot read a file adds `unreadable`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ SENT, REPORTS, RENEWED = (f"{RESERVED_KIND}/{word}" for word in ("alerts", "aler
 EXPIRES = "expires"  # in Unix seconds
 LAGGING = "lagging"  # see `lag.LagReport`
 UNDELIVERED = "undelivered"  # a wanted file that is missing or behind, and why
+UNREADABLE = "unreadable"  # a file that the agent cannot read, and the remedy
 RECORDS_MAX = 50_000  # per lookup; a run has a few
 OCCURRENCES_MAX = 16  # more than an outbox keeps for one key
 _EVENTS = {str(event): event for event in Event}
@@ -86,7 +87,7 @@ def stated_problems(ctx: Context) -> list[Record]:
 
 
 def _if_problem(record: Record) -> Record | None:
-    text = text_in(record.meta, LAGGING) or text_in(record.meta, UNDELIVERED)
+    text = text_in(record.meta, LAGGING) or text_in(record.meta, UNDELIVERED) or text_in(record.meta, UNREADABLE)
     return record if text or number_in(record.meta, EXPIRES) is not None else None
 
 

@@ -21,6 +21,7 @@ class Event(StrEnum):
     NO_LIVE_COPY = "no_live_copy"
     DATABASE_LAGGING = "database_lagging"
     NOT_DELIVERED = "not_delivered"
+    FILE_UNREADABLE = "file_unreadable"
     HOLDER_FULL = "holder_full"
     ROOT_CHANGED = "root_changed"
     CERTIFICATE_EXPIRING = "certificate_expiring"

@@ -161,7 +161,7 @@ def _is_believed(view: StreamView, state: str, report: Report, progress: Progres
         return False
     last = report.points[-1].mark if report.points else ""
     is_overtaken = progress.durable is not None and progress.durable.mark == last and not progress.waiting
-    return not is_overtaken or view.members.is_alive(report.node)
+    return not is_overtaken or view.members.is_alive(report.node) or report.why.code is Code.UNREADABLE
 
 
 def _reported(report: Report, progress: Progress) -> Checkpoint | None:
@@ -233,7 +233,8 @@ def _why_cut_off(view: StreamView, lease: Lease, stated: Report | None, has_loss
     revocation = view.ctx.current(revoked_name(lease.node))
     if revocation is not None and lease.state == RUNNING and stamp_ms(revocation.hlc) >= stamp_ms(lease.stamp):
         return Reason(Code.REVOKED, f"{lease.node} was revoked, so no later save gets a copy")
-    if not has_loss:
+    was_unreadable = stated is not None and stated.why.code is Code.UNREADABLE
+    if not (has_loss or was_unreadable):
         return NO_REASON
     why = _down(lease.node, "the newest save")
     if stated is not None and stated.why.code not in MOVING:
@@ -249,7 +250,7 @@ def _has_stopped_saving(report: Report, now_ms: int) -> bool:
     """Whether a run is overdue by its own rhythm. One that has not saved twice has none."""
     if not (report.points and report.interval_ms):
         return False
-    if report.why.code in (Code.DISK_FULL, Code.CHECKPOINT_INCOMPLETE):
+    if report.why.code in (Code.DISK_FULL, Code.CHECKPOINT_INCOMPLETE, Code.UNREADABLE):
         return False  # it may have a later save that is in no snapshot
     return now_ms - report.points[-1].saved_ms >= max(STALL_MS_MIN, STALL_INTERVALS * report.interval_ms)
 

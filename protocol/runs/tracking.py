@@ -70,8 +70,10 @@ class Tracker:
             self._behind_ms = now_ms
         elif why.code in MOVING and not (self._unsent or self._obstacle):
             self._behind_ms = max(self._behind_ms, progress.kept_ms)  # a busy log always has a change on its way
-        why = self._steady(why, now_ms)
-        if self._behind_ms and now_ms - self._behind_ms >= BEHIND_MS:
+        is_unreadable = why.code is Code.UNREADABLE  # waiting cannot help, so it is reported at once
+        if not is_unreadable:
+            why = self._steady(why, now_ms)
+        if is_unreadable or (self._behind_ms and now_ms - self._behind_ms >= BEHIND_MS):
             self.report = replace(self.report, behind_ms=self._behind_ms, waiting=len(self._unsent), why=why)
         else:
             self.report = replace(self.report, behind_ms=0, waiting=0, why=NO_REASON)

@@ -12,6 +12,7 @@ from storage.snapshots.entries import NUMBER_MAX, InvalidSnapshotError, is_numbe
 
 FORMAT = 1
 CHECKPOINTS_MAX = 256  # named in the index, which is rewritten for every snapshot; older ones are protected as well
+UNREADABLE_MAX = 100  # likewise; further paths are only counted
 
 
 class Part(NamedTuple):
@@ -34,6 +35,7 @@ class Index:
     open_files: set[str] = field(default_factory=set)  # copied while a program had them open for writing
     continuous: set[str] = field(default_factory=set)  # files of a run whose changed pages are stored
     depths: dict[str, int] = field(default_factory=dict)  # of checkpoints, unless 0; see `protocol.runs.resuming`
+    unreadable: dict[str, str] = field(default_factory=dict)  # why these paths are missing or outdated
 
     def encode(self) -> bytes:
         fields = {
@@ -53,6 +55,8 @@ class Index:
             fields["continuous"] = sorted(self.continuous)
         if self.depths:
             fields["depths"] = self.depths
+        if self.unreadable:
+            fields["unreadable"] = self.unreadable
         return json.dumps(fields, separators=(",", ":")).encode()
 
 
@@ -76,6 +80,7 @@ def parse_index(content: bytes) -> Index:
             set(fields.get("open", ())),
             set(fields.get("continuous", ())),
             depths=dict(fields.get("depths", {}).items()),
+            unreadable=dict(fields.get("unreadable", {}).items()),
         )
         if _is_valid(index):
             return index
@@ -95,4 +100,5 @@ def _is_valid(index: Index) -> bool:
         and all(is_number(saved_ns, -NUMBER_MAX) for saved_ns in index.checkpoints.values())
         and all(type(path) is str for path in (*index.incomplete, *index.open_files, *index.continuous))
         and all(map(is_number, index.depths.values()))
+        and all(type(why) is str for why in index.unreadable.values())
     )

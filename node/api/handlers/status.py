@@ -29,6 +29,7 @@ from protocol.maintenance.recommendations import members_summary
 from protocol.placement.roles import role_notice
 from protocol.swim.claims import Standing
 from storage.blobstore.disk_space import DiskState
+from storage.snapshots.index import UNREADABLE_MAX
 
 if TYPE_CHECKING:
     from node.ingest.watcher import Watcher
@@ -76,6 +77,7 @@ class StatusHandler:
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
         lags = agent.database_lags.current()
+        unreadable = await agent.unreadable.current()
         only_copy = str(agent.core.ctx.only_copy)
         facts: r.Status = {
             "node": agent.node,
@@ -107,6 +109,7 @@ class StatusHandler:
             "delivery": delivery,
             "role_notice": role_notice(agent.fleet, agent.core.ctx.host),
             "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
+            "unreadable": dict(sorted(unreadable.items())[:UNREADABLE_MAX]),
             "members": {"alive": 1 + len(members.alive), "suspect": _suspects(members), "down": members.down()},
             "catching_up": agent.core.anti_entropy.is_catching_up(),
             "healthy": agent.core.acceptance.healthy,

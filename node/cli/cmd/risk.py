@@ -12,7 +12,7 @@ from node.ipc.address import CLUSTER_RISKS_MAX
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.advice import about_down_nodes
-from node.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
+from node.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.workflows.errors import row_code
 from protocol.errors import Code
 
@@ -32,23 +32,21 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             print_json(facts) if as_json else print_unprotected(facts)
             return
         rows = client.ask("risk", cluster=cluster)
-        lost_runs = [] if cluster else _lost_runs(client)
+        status = client.ask("status")
+        unrecorded = [] if cluster else [*_incomplete_runs(client), *_unreadable_files(status)]
         if as_json:
-            print_json_rows([*rows, *lost_runs])
+            print_json_rows([*rows, *unrecorded])
         elif cluster:
-            _print_cluster_risk(
-                [row for row in rows if not row.get("orphaned")], client.ask("status").get("only_copy", "")
-            )
+            _print_cluster_risk([row for row in rows if not row.get("orphaned")], status.get("only_copy", ""))
             _print_orphans([row for row in rows if row.get("orphaned")])
         else:
-            for row in lost_runs:
+            for row in unrecorded[:LISTED_MAX]:
                 print(plain(f"{row['name']} is at risk: {row['why']}"))
-            status = client.ask("status")
             if status.get("only_copy"):
                 _print_only_copies(rows, status)
             elif rows or undurable_changes(status):
                 _print_risk(rows, status)
-            elif not lost_runs:
+            elif not unrecorded:
                 print("nothing is at risk: every artifact accepted here is durable on other nodes")
             if any(row_code(row, Code.UNSPECIFIED) is Code.NOT_ENOUGH_NODES for row in rows):
                 _print_down(client.ask("peers"))
@@ -56,14 +54,21 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
                 print_unprotected(client.ask("unprotected"))
 
 
-def _lost_runs(client: Client) -> list[dict[str, Any]]:
-    """Return a row for each run that has lost a part, whichever node wrote it."""
+def _unreadable_files(status: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a row for each path that the agent cannot read. An older agent names none."""
+    row = {"digest": "", "size": 0, "copies": 0, "needed": 1, "kept": "file", "why_code": Code.UNREADABLE}
+    return [row | {"name": path, "why": f"it {why}"} for path, why in status.get("unreadable", {}).items()]
+
+
+def _incomplete_runs(client: Client) -> list[dict[str, Any]]:
+    """Return a row for each run that has lost a part or has an unreadable file, whichever node wrote it."""
     rows = []
     with suppress(AgentResponseError):  # an older agent lacks this request
         for run in client.ask("runs"):
-            if run.get("why_code") == Code.LOST:
+            if run.get("why_code") in (Code.LOST, Code.UNREADABLE):
+                is_lost = run["why_code"] == Code.LOST
                 row = {"name": f"watch/{run['name']}", "digest": "", "size": run["bytes"], "copies": 0, "needed": 1}
-                rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": True})
+                rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": is_lost})
     return rows
 
 

@@ -84,16 +84,19 @@ def _print_status(facts: dict[str, Any]) -> None:
         _print_breakers(broken)
 
 
-def _print_risk(facts: dict[str, Any]) -> None:
+def _print_risk(facts: dict[str, Any], shown: int = 5) -> None:
     """Print how much data is not fully replicated, and any spot preemption notices."""
     risk = facts["at_risk"]
+    unreadable = facts.get("unreadable", {})
     changes = undurable_changes(facts)
     if note := facts.get("only_copy"):
         print(f"copies   {plain(note)}")
     elif risk["artifacts"]:
         print(f"at risk  {amount(risk)}{changes and ', and '}{changes}  (see `spore risk`)")
-    else:
+    elif changes or not unreadable:
         print(f"at risk  {changes or amount(risk)}")
+    for path in list(unreadable)[:shown]:
+        print(plain(f"at risk  {path} {unreadable[path]}"))
     if facts.get("survival", {}).get("lost_artifacts"):
         print(f"         if this node died now you would lose {loss(risk, facts)}")
     if facts.get("unprotected", {}).get("files"):

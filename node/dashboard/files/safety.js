@@ -7,7 +7,7 @@ import { button, calm, chip, dated, h, head, name, sentence, show, table } from 
 import { STATES, awayState } from "./fleet.js";
 import { bytes, capital, clock, counted, number, some, span } from "./words.js";
 
-const ALERT_TITLES = { no_live_copy: "Data has no live copy", database_lagging: "A database lags", not_delivered: "A node lacks a file", holder_full: "A holder is nearly full", root_changed: "A root has changed", certificate_expiring: "A certificate expires" };
+const ALERT_TITLES = { no_live_copy: "Data has no live copy", database_lagging: "A database lags", not_delivered: "A node lacks a file", file_unreadable: "A file cannot be read", holder_full: "A holder is nearly full", root_changed: "A root has changed", certificate_expiring: "A certificate expires" };
 const HOLD_MS = 2500;
 let lastNo = { until: 0 };
 

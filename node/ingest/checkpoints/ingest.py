@@ -23,8 +23,10 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
+from node.host.accounts import permission_denied
 from node.ingest.checkpoints.contents import broken_link, database_in, left_out_of, save_time_ns, saved_before
 from node.ingest.checkpoints.fingerprints import Fingerprints
+from node.ingest.checkpoints.formats import UNREADABLE
 from node.ingest.checkpoints.frameworks import Checkpoint, framework_of, holds_others, will_be_renamed
 from node.ingest.checkpoints.inspection import examine, mark_without_logs
 from node.ingest.checkpoints.matcher import CheckpointMatcher
@@ -447,7 +449,7 @@ class CheckpointIngestor:
         stood_still = waiting.mark == inspection.tree.mark
         if not stood_still:
             waiting.mark, waiting.looked_at = inspection.tree.mark, now
-        waiting.why = _incomplete(inspection.lacks)
+        waiting.why = permission_denied() if inspection.lacks.endswith(UNREADABLE) else _incomplete(inspection.lacks)
         pause = max(INSPECT_SECONDS_MIN, 4 * (now - began))
         if inspection.lacks:
             if stood_still and now - waiting.looked_at >= INCOMPLETE_SECONDS:

@@ -121,6 +121,7 @@ class RestoreResult(SnapshotName):
     kept: list[str]  # local data that stays although it differs from the snapshot
     missing: dict[str, str]  # why each of these paths was not restored; `*` stands for files whose names are lost
     older: list[str]  # if paths are missing: the older snapshots that have no known damage
+    unreadable: dict[str, str]  # why the snapshot's writer could not read these paths, which are missing or outdated
 
 
 class Removable(TypedDict):

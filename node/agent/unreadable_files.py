@@ -1,0 +1,44 @@
+"""Lists the files that this agent should protect and cannot read, for `status`, the metrics and the alerts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.host.accounts import permission_denied
+from protocol.alerts.values import printable
+from protocol.errors import Reason
+
+if TYPE_CHECKING:
+    from node.runtime.context import AgentContext
+    from node.watch.service import Watches
+
+ALERT_BYTES_MAX = 320  # shares a record's 2,048 bytes of metadata with the texts about lag and delivery
+PATH_CHARACTERS_MAX = 120  # leaves room for the remedy
+
+
+class UnreadableFiles:
+    """Combines the findings of the root's watcher and of the watched directories."""
+
+    def __init__(self, context: AgentContext, watches: Watches) -> None:
+        self._context = context
+        self._watches = watches
+
+    async def current(self) -> dict[str, Reason]:
+        """Return the reason for each absolute path. In the root, one file stands for all in its directory."""
+        found = {}
+        for watch in self._watches.active.values():
+            for path, why in watch.unreadable.items():
+                found[str(Path(watch.registration.path, path))] = why
+        if (watcher := self._context.ingestor.watcher) is not None:
+            for path in await watcher.unprotected.unreadable():
+                found[str(self._context.store.root / path)] = permission_denied()
+        return found
+
+    async def alert_text(self) -> str:
+        """Return the text for the senders of alerts, or ""."""
+        found = await self.current()
+        if not found:
+            return ""
+        path = min(found)
+        return printable(f"{path[-PATH_CHARACTERS_MAX:]} {found[path]}", ALERT_BYTES_MAX)
