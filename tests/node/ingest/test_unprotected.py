@@ -167,7 +167,7 @@ def test_unreadable_files_are_listed_until_they_become_readable(root: Path, agen
             ("models/private.pth", "unreadable", False),
             ("training/closed", "unreadable", True),
         ]
-        assert groups[1].why == "cannot be read (Permission denied); give the agent's user read permission"
+        assert groups[1].why.startswith("cannot be read by the agent's user")
         closed.clear()
         await watcher.rescan()
         await until(lambda: bool(agent.reports("models/private.pth") and agent.reports("training/closed/x.npz")))

@@ -18,6 +18,7 @@ from node.restore import set_aside_torn
 from node.run.restoring.resume import Resumption, _reason_to_wait
 from node.watch import content
 from node.watch.checkpoints import checkpoints_in, newest_checkpoint
+from node.watch.settings import Settings
 from protocol.errors import Code
 from storage.blobstore.own_links import removing_link
 from storage.snapshots.packs import PACKED_BYTES_MAX
@@ -275,3 +276,28 @@ def test_a_read_only_directory_keeps_its_mode_when_a_restore_is_refused_or_a_che
         assert os.listdir(other) == ["run"]
         assert set_aside_torn(other) == ["run/checkpoint-5"]
         assert {path.stat().st_mode & 0o777 for path in (other, other / "run")} == {0o555}
+
+
+def test_an_unreadable_file_holds_back_the_rest_of_its_save_and_a_restore_names_it() -> None:
+    in_run = Settings(0, 0, 0, True, is_attempt=True)
+    with without_privileges() as base:
+        watched = Watched(base)
+        for step, mode in ((b"1", 0o644), (b"2", 0)):
+            write(watched.top / "model.safetensors", safetensors(step)).chmod(mode)
+            write(watched.top / "optimizer.safetensors", safetensors(step))
+            watched.snapshot(settings=in_run)
+        result = watched.restore(base / "back")
+        assert {path.read_bytes() for path in (base / "back").iterdir()} == {safetensors(b"1")}
+        assert "model.safetensors cannot be read" in result.unreadable["optimizer.safetensors"]
+
+
+def test_a_file_stays_unreadable_while_the_rate_limit_postpones_its_read() -> None:
+    with without_privileges() as base:
+        watched = Watched(base)
+        for number in range(102):
+            write(watched.top / f"results/{number}.txt").chmod(0)
+        watched.snapshot()
+        update = watched.snapshotter.update({"": True}, Settings(0, 0, 0, False), only_for_checkpoints=True)
+        assert len(update.unreadable) == 102
+        assert not watched.listing.changed
+        assert "2 more" in watched.restore(base / "back").unreadable["*"]
