@@ -59,7 +59,7 @@ def _is_closed(path: str, user: int, follow_links: bool) -> bool:
     for each in _all_in(path):
         with suppress(OSError):  # the owner of a file that just disappeared is unknown
             status = os.stat(each, follow_symlinks=follow_links)
-            if status.st_uid not in (user, os.geteuid()) and not status.st_mode & CLOSED:
+            if status.st_uid != user and not status.st_mode & CLOSED:
                 return True
     return False
 
