@@ -218,6 +218,7 @@ class NodeCore:
             e.ReplicaDeleted: lambda event: self.deleted_replicas.note(event.name, event.hlc),
             e.ReplicaFoldersKnown: lambda event: self.sweep.relocation.add_folders(event.folders),
             e.Renamed: self.temporary_names.on_renamed,
+            e.Acknowledged: self.temporary_names.on_acknowledged,
             e.RowsContained: self.temporary_names.on_rows_contained,
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,

@@ -360,6 +360,13 @@ class Renamed:
 
 
 @dataclass(frozen=True, slots=True)
+class Acknowledged:
+    """A user was told that `name` has its copies. With "", that covers every name of this node."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class RowsContained:
     """Answers `CompareRows`: the later database has every row of the versions and indexes with these digests."""
 
@@ -574,6 +581,7 @@ Event = (
     | Withdrawn
     | ReplicaDeleted
     | Renamed
+    | Acknowledged
     | RowsContained
     | HeldChecked
     | MarkSeen

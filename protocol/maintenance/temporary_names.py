@@ -5,7 +5,7 @@ The name itself is no evidence. It is deleted if all of these hold:
 - The watcher saw the rename, the final name has the same kind, and no file has taken the old path since.
 - This agent recorded the name's first version at most `NEW_MS` before the rename, and wrote all of its versions.
 - Each version and snapshot is empty, or a durable one of the final name has its digest or, for a database, its rows.
-- The name is not pinned, broadcast or held.
+- The name is not pinned, broadcast or held, and this agent has not acknowledged it to a user.
 
 A restart loses those observations. A first version therefore states its file's identity, and until it is `NEW_MS` old,
 the next agent takes it as a rename if that file is at exactly one other path. The tombstone spares users' files.
@@ -21,7 +21,7 @@ from typing import NamedTuple
 from protocol.clock import SCANNED_MAX, age_ms
 from protocol.composites import artifact_name, is_index, parent_of, position_of
 from protocol.effects import CompareRows
-from protocol.events import Renamed, RowsContained
+from protocol.events import Acknowledged, Renamed, RowsContained
 from protocol.gossip.capabilities import STREAMS, Capabilities
 from protocol.names import is_composite, kind_in, publishable
 from protocol.replication.acceptance import Acceptance
@@ -122,6 +122,13 @@ class TemporaryNames:
             self._renames[event.name] = Rename(self.ctx.now_ms, self.ctx.clock.last, [event.final])
         if len(self._renames) > NAMES_MAX:
             self._renames.popitem(last=False)
+
+    def on_acknowledged(self, event: Acknowledged) -> None:
+        """Stop treating names as new once a user relies on them. An earlier rename still takes effect."""
+        names = {event.name} if event.name else {*self._created, *self._inherited}
+        for name in names.difference(self._renames):
+            self._created.pop(name, None)
+            self._inherited.pop(name, None)
 
     def on_rows_contained(self, event: RowsContained) -> None:
         rename = self._renames.get(event.name)

@@ -99,6 +99,10 @@ def test_a_deleted_database_makes_room_and_returns_with_its_next_game() -> None:
 def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
     with running({"a": TRAINER, "c": {"role": "selfplay", "ephemeral": True}}, SECTIONS, min_copies=1) as fleet:
         folder = fleet.nodes["c"].root / "training"
+        written(fleet, "c", "training/safe.npz", b"confirmed by safe")
+        fleet.spore("c", "safe")
+        written(fleet, "c", "training/awaited.npz", b"confirmed by wait")
+        fleet.spore("c", "wait", "npz/training/awaited.npz")
         for name in ("history", "history", "linked", "rotated", "tmp"):
             content = os.urandom(100_000)
             written(fleet, "c", f"training/{name}.npz", content)
@@ -111,7 +115,7 @@ def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
         emptied.rename(emptied.with_stem("emptied-2"))
         os.link(folder / "linked.npz", folder / "linked-2.npz")
         (folder / "linked.npz").unlink()
-        for name in ("history", "rotated"):
+        for name in ("safe", "awaited", "history", "rotated"):
             (folder / f"{name}.npz").rename(folder / f"{name}-2.npz")
         with (folder / "rotated.npz").open("wb"):
             durable(fleet, "c", "npz/training/rotated-2.npz")
@@ -122,7 +126,8 @@ def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
             finished.rename(finished.with_stem("run"))
             fleet.until(lambda: not names_in(fleet, "a", "training/tmp.npz"), "tmp.npz is gone")
             fleet.until(lambda: not names_in(fleet, "a", "peers/c/games/tmp.db"), "tmp.db is gone")
-            kept = {f"{name}{end}.npz" for name in ("history", "linked", "rotated") for end in ("", "-2")}
+            names = ("safe", "awaited", "history", "linked", "rotated")
+            kept = {f"{name}{end}.npz" for name in names for end in ("", "-2")}
             assert names_in(fleet, "a", "training/*") == {*kept, "set.npz"}
         assert names_in(fleet, "a", "peers/c/games/*.db") == {"emptied.db", "emptied-2.db", "run.db"}
         assert count_games(fleet.nodes["a"].root / "peers/c/games/run.db") == 3

@@ -69,6 +69,7 @@ class SafetyHandler:
             if also != record and also.origin == self.agent.node:
                 answer = await wait_for_version(self.agent, also, copies, domains, until_ms)
         _require_ingested(record, late)
+        self.agent.post(e.Acknowledged(called(record.name)))
         return answer
 
     async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
@@ -158,6 +159,8 @@ class SafetyHandler:
         backups = await self._outside_until(until) if outside else None
         required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
         verdict = inspection.verdict(group=members, required_backups=required)
+        if verdict.safe and not brief:
+            agent.post(e.Acknowledged(""))
         left = {(group.folder, group.example, group.files) for group in verdict.unprotected}
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
         ctx = agent.core.ctx
