@@ -102,7 +102,7 @@ def test_only_the_temporary_names_of_renamed_files_go_to_the_trash() -> None:
         written(fleet, "c", "training/safe.npz", b"confirmed by safe")
         fleet.spore("c", "safe")
         written(fleet, "c", "training/awaited.npz", b"confirmed by wait")
-        fleet.spore("c", "wait", "npz/training/awaited.npz")
+        fleet.spore("c", "wait", "npz/training/awaited.npz", "--copies", "1")
         for name in ("history", "history", "linked", "rotated", "tmp"):
             content = os.urandom(100_000)
             written(fleet, "c", f"training/{name}.npz", content)

@@ -45,7 +45,7 @@ def test_a_private_file_is_served_to_its_owner_and_to_no_other_group_member() ->
         assert refusal in got_by(MEMBER, folder, "model/models/private.pth")
         (here.root / "models/agents.pth").touch(0o600)
         (here.root / "models/agents.pth").write_bytes(b"of the user whose account runs the agent")
-        fleet.spore("a", "wait", "model/models/agents.pth")
+        fleet.spore("a", "wait", "model/models/agents.pth", "--copies", "1")
         assert refusal in got_by(MEMBER, folder, "model/models/agents.pth")
         run = write_folder(here.root / "checkpoints/run", COMPLETE["Hugging Face Trainer"][1])
         os.chmod(run / "trainer_state.json", 0o600)
