@@ -1,4 +1,6 @@
-"""Build the bundle for offline installation: the agent's wheel, all dependencies and their hashes.
+"""Collect the agent's wheel, all dependencies and their hashes, from which standalone.py builds the bundle.
+
+The result is also the older kind of bundle, which installs on hosts that have Python 3.11 or later.
 
     python deploy/bundle.py [--python 3.11 …] [--platform manylinux_2_28_x86_64 …] [--wheels FOLDER]
 

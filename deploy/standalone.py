@@ -2,13 +2,14 @@
 # requires-python = ">=3.11"
 # dependencies = ["py-rattler>=0.30,<0.31"]
 # ///
-"""Build the standalone bundle: spore with its own Python from conda-forge, for Linux with glibc 2.28 or later.
+"""Build the bundle: spore with its own Python from conda-forge, for Linux with glibc 2.28 or later.
 
-    uv run deploy/standalone.py [--machine x86_64 …] [--out FOLDER]
+    uv run deploy/standalone.py [--machine x86_64 …] [--out FOLDER] [--link]
 
 The result is `spore-<version>-<hash>-linux-<machine>.tar.gz`, by default in `bundles/` of this machine's data
 directory, where `spore invite` finds it. Unpacked anywhere, `bin/spore` runs without root or a system Python. `bin/`
 has nothing else, so it can be on a trainer's PATH. `client/` has the Python client's wheel for training environments.
+The first member, `release`, contains `<version>-<hash>`, so that the archive can be renamed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
-from hashlib import file_digest
+from hashlib import sha256
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -68,11 +69,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="build the bundle for machines without Python")
     parser.add_argument("--machine", action="append", choices=MACHINES, help="a target (default: x86_64)")
     parser.add_argument("--out", type=Path, help=f"the directory for the bundle (default: {data / 'bundles'})")
+    parser.add_argument("--link", action="store_true", help="add the symlinks spore-bundle[-MACHINE].tar.gz")
     options = parser.parse_args()
     if options.out is None:
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for machine in options.machine or ["x86_64"]:
-        print(build(machine, options.out or data / "bundles"))
+    machines = options.machine or ["x86_64"]
+    for machine in machines:
+        bundle = build(machine, options.out or data / "bundles")
+        print(bundle)
+        if options.link:
+            _link(bundle, f"spore-bundle-{machine}.tar.gz")
+            if machine == machines[0]:
+                _link(bundle, "spore-bundle.tar.gz")
+
+
+def _link(bundle: Path, name: str) -> None:
+    link = bundle.with_name(name)
+    link.unlink(missing_ok=True)
+    link.symlink_to(bundle.name)
 
 
 def build(machine: str, out: Path) -> Path:
@@ -99,7 +113,7 @@ def build(machine: str, out: Path) -> Path:
         (tree / "bin/spore").chmod(0o755)
         if machine == native:
             _run(tree / "libexec/python", "-I", "-c", "import node.daemon, node.cli.app, numpy, zstandard")
-        return _pack(tree, machine, out)
+        return _pack(tree, _release_name(work / "wheels", work / native), machine, out)
 
 
 async def _install_python(subdir: str, prefix: Path) -> None:
@@ -122,7 +136,7 @@ def _copy_python(prefix: Path, tree: Path) -> None:
 
 
 def _install_spore(python: Path, machine: str, work: Path, tree: Path) -> None:
-    """Install the wheels of the ordinary bundle, without their tests and scripts."""
+    """Install the wheels that bundle.py collects, without their tests and scripts."""
     tag = f"manylinux_{GLIBC.replace('.', '_')}_{machine}"
     _run(python, ROOT / "deploy/bundle.py", "--python", PYTHON, "--platform", tag, "--out", work)
     with tarfile.open(work / "spore-bundle.tar.gz") as archive:
@@ -163,17 +177,34 @@ def _erase_prefix(prefix: Path, tree: Path) -> None:
             path.write_bytes(content.replace(built, nowhere))
 
 
-def _pack(tree: Path, machine: str, out: Path) -> Path:
-    """Write the archive with gzip, which every `tar` can read. Its name has a part of its digest."""
-    (metadata,) = (tree / PACKAGES).glob("spore_agent-*.dist-info")
-    version = metadata.stem.partition("-")[2]
+def _release_name(wheels: Path, conda: Path) -> str:
+    """Return `<version>-<hash>`. The hash covers our code and the versions of all other packages.
+
+    It leaves out the machine type, because rollback.yml looks for a release that all hosts have.
+    """
+    (agent,) = wheels.glob("wheels/spore_agent-*.whl")
+    digest = sha256()
+    for path in (Path(__file__), agent, *wheels.glob("client/*.whl")):
+        digest.update(path.read_bytes())
+    pins = [word for word in (wheels / "requirements.txt").read_text().split() if "==" in word]
+    packages = sorted(path.name for path in conda.glob("conda-meta/*.json"))
+    digest.update(" ".join(pins + packages).encode())
+    return f"{agent.name.split('-')[1]}-{digest.hexdigest()[:10]}"
+
+
+def _pack(tree: Path, release: str, machine: str, out: Path) -> Path:
+    """Write the archive with gzip, which every `tar` can read."""
+    bundle = out / f"spore-{release}-linux-{machine}.tar.gz"
+    if bundle.exists():  # the lines of `spore invite` depend on its digest, so it only becomes the newest
+        bundle.touch()
+        return bundle
+    members = [tree / "release", *sorted(tree.iterdir())]
+    (tree / "release").write_text(release)
     making = out / f".{machine}.making"
     with tarfile.open(making, "w:gz", compresslevel=6) as archive:
-        for path in sorted(tree.iterdir()):
+        for path in members:
             archive.add(path, path.name, filter=_without_owner)
-    with making.open("rb") as file:
-        digest = file_digest(file, "sha256").hexdigest()
-    return making.rename(out / f"spore-{version}-{digest[:10]}-linux-{machine}.tar.gz")
+    return making.rename(bundle)
 
 
 def _without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
