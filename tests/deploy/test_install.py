@@ -54,4 +54,4 @@ def test_a_bundle_for_another_platform_is_rejected_with_the_command_that_builds_
     assert done.returncode == 1
     (message,) = done.stderr.splitlines()
     assert f"has no aiohttp==3.13.0 for Python {sys.version_info.major}.{sys.version_info.minor} on" in message
-    assert "make bundle BUNDLE=" in message
+    assert "make bundle MACHINES=" in message

@@ -68,7 +68,6 @@ def test_a_healthy_host_reports_what_is_installed(facts: dict[str, Any], tmp_pat
     from node.pki.identity import init_identity
 
     systemd = {"systemd": Path("/run/systemd/system").is_dir(), "service": False, "running": False}
-    systemd["python"] = sys.executable
     nothing = systemd | {"identity": False, "authority": False, "releases": [], "in_use": ["1.0"]}
     code, said = run("host", facts)
     assert (code, json.loads(said)) == (0, nothing | {"root": False})
@@ -171,10 +170,6 @@ def test_a_port_used_by_another_program_is_reported(facts: dict[str, Any]) -> No
 
 # Problems that cannot be created on the test machine are faked for the script.
 LOOKS = {
-    "Python 3.10.1 is too old: install Python 3.11 or later": """
-        preflight.PYTHONS = (); sys.version_info = (3, 10, 1); platform.python_version = lambda: "3.10.1" """,
-    "Python's module venv is missing: install the package python3-venv": """
-        importlib.util.find_spec = lambda name: None""",
     "has 100 MB free, an installation needs 400": """
         shutil.disk_usage = lambda path: type("Usage", (), {"used": 1, "free": 100 << 20})""",
     "is on a network file system: the node's folder must be on a local disk": """
@@ -187,7 +182,7 @@ LOOKS = {
 @pytest.mark.parametrize("message", LOOKS)
 def test_each_problem_of_the_machine_is_reported(facts: dict[str, Any], message: str) -> None:
     program = f"""
-import importlib.util, platform, shutil, sys
+import importlib.util, shutil
 specification = importlib.util.spec_from_file_location("preflight", {str(SCRIPT)!r})
 preflight = importlib.util.module_from_spec(specification)
 specification.loader.exec_module(preflight)
@@ -199,22 +194,3 @@ print(*preflight.host(FACTS), sep="\\n")
     assert done.stderr == ""
     (said,) = done.stdout.splitlines()
     assert message in said
-
-
-@pytest.mark.parametrize("beside", ["python3.12", ""])
-def test_a_newer_python_is_used_when_the_default_is_too_old(facts: dict[str, Any], tmp_path: Path, beside: str) -> None:
-    """`python3` is 3.10 on Ubuntu 22.04, and 3.9 on RHEL 9 and Amazon Linux 2023. Newer ones have versioned names."""
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    for name, runs in {"python3.11": "exit 127", beside or "python3": f'exec {sys.executable} "$@"'}.items():
-        (programs / name).write_text(f"#!/bin/sh\n{runs}\n")
-        (programs / name).chmod(0o755)
-    old = "import runpy, sys; sys.version_info = (3, 10, 12); runpy.run_path(sys.argv.pop(1), None, '__main__')"
-    command = [sys.executable, "-c", old, str(SCRIPT), "host", json.dumps(facts)]
-    done = subprocess.run(
-        command, capture_output=True, text=True, check=False, env={"PATH": str(programs)}, timeout=120
-    )
-    if beside:
-        assert json.loads(done.stdout)["python"] == str(programs / beside)
-    else:
-        assert "is too old: install Python 3.11 or later" in done.stdout

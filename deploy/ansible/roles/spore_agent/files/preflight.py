@@ -6,15 +6,12 @@
     python3 - peers JSON     connect to the peers' ports; check for their marker files in a shared root
     python3 - end JSON       stop listening and remove the marker file
 
-Ansible sends this script to the hosts. It must run on old versions of Python 3, and it finds one that can run the
-agent.
+Ansible sends this script to the hosts. It must run on old versions of Python 3.
 """
 
 import glob
-import importlib.util
 import json
 import os
-import platform
 import shutil
 import socket
 import subprocess
@@ -23,18 +20,17 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 LISTEN_SECONDS = 300  # enough for every host to connect; the listener of an interrupted play then exits
-INSTALL_BYTES = 400 << 20  # a release takes 170 MB; the unpacked bundle and the previous release need space too
+INSTALL_BYTES = 400 << 20  # a release takes about 200 MB, and the uploaded bundle needs space too
 PEERS_MAX = 16  # peers that each host dials; any one of them detects a closed port
 END = b"spore-preflight-end"
-PYTHONS = ("python3.11", "python3.12", "python3.13", "python3.14")  # for an older python3: Ubuntu 22.04, RHEL 9
 SYSTEMD = "/run/systemd/system"  # exists if systemd is the service manager: sd_booted(3)
 
 
 def look(facts):
     """Return the host's current state.
 
-    `in_use` is the current release, followed by the previous one if there is one. `python` is the interpreter for new
-    releases. The root is not accessed, so that a dead file server cannot block the removal of its hosts.
+    `in_use` is the current release, followed by the previous one if there is one. The root is not accessed, so that
+    a dead file server cannot block the removal of its hosts.
     """
     identity, releases = os.path.join(facts["dir"], "identity"), os.path.join(facts["prefix"], "releases")
     current, previous = (os.path.join(facts["prefix"], name) for name in ("current", "previous"))
@@ -42,7 +38,6 @@ def look(facts):
     complete = [os.path.dirname(path) for path in glob.glob(os.path.join(releases, "*", "requirements.txt"))]
     return {
         "systemd": os.path.isdir(SYSTEMD),
-        "python": _python(),
         "running": _runs(facts),
         "service": os.path.exists("/etc/systemd/system/spore.service"),
         "identity": os.path.exists(os.path.join(identity, "node.pem")),
@@ -50,19 +45,6 @@ def look(facts):
         "releases": sorted(map(os.path.basename, complete)),
         "in_use": [os.path.basename(os.readlink(link)) for link in links],
     }
-
-
-def _python():
-    """Return this Python or the first other one that is 3.11 or later, or "" if there is none."""
-    if sys.version_info >= (3, 11):  # noqa: UP036 - this file is run by whatever Python a host has
-        return sys.executable
-    search_path = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/local/bin"))  # `sudo` omits it on RHEL
-    for path in filter(None, (shutil.which(name, path=search_path) for name in PYTHONS)):
-        hidden = os.path.realpath(path).split("/")[1] in ("root", "home")  # the unit hides these from the agent
-        usable = [path, "-c", "import venv"]
-        if not hidden and subprocess.run(usable, stderr=subprocess.DEVNULL, check=False).returncode == 0:
-            return path
-    return ""
 
 
 def _runs(facts):
@@ -85,16 +67,7 @@ def _runs(facts):
 
 def host(facts):
     """Return the problems that can be detected without other hosts."""
-    found = []
-    python = _python()
-    if not python:
-        found.append(
-            f"Python {platform.python_version()} is too old: install Python 3.11 or later, alongside it if you like"
-        )
-    if python == sys.executable and importlib.util.find_spec("venv") is None:
-        found.append("Python's module venv is missing: install the package python3-venv")
-    found += _clock(facts) + _space(facts) + _name(facts) + _root(facts) + _port(facts)
-    return found
+    return _clock(facts) + _space(facts) + _name(facts) + _root(facts) + _port(facts)
 
 
 def _clock(facts):

@@ -1,23 +1,9 @@
 ---
 # Installs a release next to the existing ones. It does not touch a running agent; `switch.yml` does that.
-- name: Read the release name from the bundle's file name
+- name: Read the bundle's release name
   ansible.builtin.set_fact:
-    spore_agent_release: "{{ spore_agent_bundle | realpath | basename | regex_replace('^spore-(.+)\\.tar\\.gz$', '\\1') }}"
-
-- name: Create the group
-  ansible.builtin.group:
-    name: "{{ spore_agent_group }}"
-    system: true
-
-- name: Create the user
-  ansible.builtin.user:
-    name: "{{ spore_agent_user }}"
-    group: "{{ spore_agent_group }}"
-    home: "{{ spore_agent_dir }}"
-    create_home: false
-    shell: /usr/sbin/nologin
-    system: true
-  when: spore_agent_user != 'root'
+    spore_agent_release: >-
+      {{ lookup('pipe', [ansible_playbook_python, role_path ~ '/files/install.py', spore_agent_bundle | realpath] | map('quote') | join(' ')) }}
 
 - name: Create the releases directory
   ansible.builtin.file:
@@ -38,10 +24,10 @@
         group: root
         mode: "0644"
 
-    - name: Install the wheels and verify their hashes
+    - name: Unpack the bundle and check that it runs
       ansible.builtin.command:
         argv:
-          - "{{ spore_agent_found.python }}"
+          - python3
           - "-"
           - "{{ spore_agent_prefix }}/bundle.tar.gz"
           - "{{ spore_agent_prefix }}/releases/{{ spore_agent_release }}"
