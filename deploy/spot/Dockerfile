@@ -1,9 +1,9 @@
-# Adds spore to an image, from a bundle. pip verifies the hash of every wheel and uses no package index.
+# Adds spore to an image, from the bundle. It uses neither a package index nor the image's Python.
 #
-#   make bundle BUNDLE="--python 3.12 --platform manylinux_2_28_x86_64"
+#   make bundle
 #   docker build -f deploy/spot/Dockerfile -t registry.example.com/spore .
 #
-# For a trainer that uses `spore run`, add `--build-arg BASE=IMAGE`. That image needs a Python that the bundle supports.
+# For a trainer that uses `spore run`, add `--build-arg BASE=IMAGE`. That image needs glibc 2.28 or later.
 ARG BASE=python:3.12-slim
 FROM $BASE
 # The prefix is set for every user, so that the image also runs without root. The base image's `python` stays first.

@@ -3,9 +3,10 @@
 # cloud-init and user-data (AWS, GCP, Azure, Lambda), on-start commands (Vast.ai, RunPod), containers (as PID 1).
 #
 #   spore-spot.sh exec ARGS install, then become `spore ARGS`, as in `exec run --name run7 --dir out -- python train.py`
-#   spore-spot.sh start     install, join and supervise in the background; does nothing if already running
+#   spore-spot.sh start     install, then join and supervise in the background; does nothing if already running
 #   spore-spot.sh run       the same in the foreground; suitable as PID 1
-#   spore-spot.sh ready     exit 0 once the node has joined and its agent responds, so that training can begin
+#   spore-spot.sh ready     exit 0 if the agent responds, 1 while it starts, 2 with the cause if it has failed, and 3 if
+#                           it does not run; `--wait [SECONDS]` waits while it starts (600 s)
 #   spore-spot.sh safe      exit 0 only if terminating this machine loses nothing; takes the options of `spore safe`
 #   spore-spot.sh stop      run the final flush and stop
 #   spore-spot.sh status    exit 0 while it runs, 3 otherwise
@@ -14,40 +15,98 @@
 # Environment variables. The first run needs SPORE_TOKEN and, to install, SPORE_BUNDLE, SPORE_PACKAGE or SPORE_INDEX:
 #
 #   SPORE_TOKEN      from `spore token --guest --write GLOB --uses N` on an issuer, or `--ephemeral` on a trusted machine
+#   SPORE_USER       for root: the account that trains, and so runs the agent (the owner of an existing node, else the
+#                    user who called sudo if SPORE_DIR is not set, else root)
 #   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
 #   SPORE_NODE       the node's name (from VAST_CONTAINERLABEL, RUNPOD_POD_ID, else the host's name)
 #   SPORE_PORT       the port the agent binds (7946)
 #   SPORE_ADVERTISE  host:port where others dial it (from Vast.ai's and RunPod's port mappings, and from the metadata
 #                    service when SPORE_PUBLIC=1; without one the node dials out only, which is enough)
 #   SPORE_PREFIX     the installation directory (/opt/spore for root, else ~/.local/share/spore)
-#   SPORE_BUNDLE     a bundle from `make bundle`, as a file or an http(s) URL; installs without an index
+#   SPORE_BUNDLE     the bundle of `make bundle` or `spore invite --build`, as a file or an http(s) URL
 #   SPORE_PACKAGE    what pip installs if there is no bundle, such as git+https://HOST/REPOSITORY@COMMIT
 #   SPORE_INDEX      your own index, with spore-agent and its dependencies. No other index is used, because anyone who
 #                    registered that name there could steal the token
-#   SPORE_PYTHON     the Python to use (3.11 or later)
+#   SPORE_PYTHON     the Python (3.11 or later) for SPORE_PACKAGE, SPORE_INDEX and older bundles that include none
 #
 # All other SPORE_ variables are passed to the agent unchanged: SPORE_FLUSH_SECONDS, SPORE_PROVIDER, …
 
 set -eu
 
 say() { printf 'spore-spot: %s\n' "$*" >&2; }
-fail() { say "$*"; exit 2; }
 
-if [ "$(id -u)" = 0 ]; then
+# The process that starts the node leaves the cause for `ready`.
+fail() {
+    say "$*"
+    [ -z "$starting" ] || write_state "$FAILURE_FILE" "$*"
+    exit 2
+}
+
+starting='' account='' sudo_user=''
+[ -n "${SPORE_DIR:-}" ] || sudo_user=${SUDO_USER:-}
+# The second case is a user for whom root has set up the node.
+# shellcheck disable=SC3067 # dash, bash and busybox have -O
+if [ "$(id -u)" = 0 ] || { [ -O /var/lib/spore/spot.pid ] && [ -d /opt/spore ] && [ ! -d "${HOME:-}/.spore/identity" ]; }; then
     : "${SPORE_DIR:=/var/lib/spore}" "${SPORE_PREFIX:=/opt/spore}"
 else
     : "${SPORE_DIR:=$HOME/.spore}" "${SPORE_PREFIX:=$HOME/.local/share/spore}"
 fi
+case $SPORE_DIR in /*) ;; *) SPORE_DIR=$PWD/$SPORE_DIR ;; esac
+case $SPORE_PREFIX in /*) ;; *) SPORE_PREFIX=$PWD/$SPORE_PREFIX ;; esac
 # A host that is listed in the hosts file uses the port from that file, unless SPORE_PORT is set.
 [ -z "${SPORE_PORT:-}" ] || : "${SPORE_LISTEN:=0.0.0.0:$SPORE_PORT}"
 : "${SPORE_PORT:=7946}" "${SPORE_INDEX:=}"
 SPORE="$SPORE_PREFIX/current/bin/spore"
 PID_FILE="$SPORE_DIR/spot.pid"
 LOG_FILE="$SPORE_DIR/spot.log"
+FAILURE_FILE="$SPORE_DIR/spot.failure"
 LOG_BYTES_MAX=16777216 # a larger log is rotated at the next start
 JOIN_TRIES=8           # with backoff: about two minutes, enough for an issuer to restart
 RESTART_SECONDS_MAX=30 # upper bound of the backoff between agent restarts
 STOP_SECONDS_MAX=180   # the longest grace period, plus time to exit
+FAILURES_MAX=3         # after so many crashes or refusals in a row, `ready` reports a failure; the tries go on
+READY_SECONDS=600      # enough for a slow download and all tries to join
+LAUNCH_SECONDS=3       # `ready --wait` may overtake a `run &` on the line before it
+
+# --- the account ---
+
+# Sets `account` if root acts for another user. Only an agent of the user who trains can read private files.
+choose_account() {
+    if [ -n "${SPORE_USER:-}" ]; then
+        uid=$(id -u -- "$SPORE_USER" 2>/dev/null) || fail "SPORE_USER is $SPORE_USER, but there is no such account"
+        case $(id -u) in 0 | "$uid") ;; *) fail "only root can run the agent as $SPORE_USER" ;; esac
+    fi
+    [ "$(id -u)" = 0 ] || return 0
+    owner=$(stat -c %U "$SPORE_DIR/identity" 2>/dev/null || stat -c %U "$PID_FILE" 2>/dev/null) || owner=$sudo_user
+    owner=${SPORE_USER:-$owner}
+    uid=$(id -u -- "$owner" 2>/dev/null) && [ "$uid" != 0 ] || return 0
+    command -v setpriv >/dev/null || fail "running the agent as $owner needs setpriv; install util-linux"
+    account=$owner
+}
+
+# Replaces this process with a command of the account. Unlike su, setpriv(1) leaves no process in between for signals.
+become() {
+    [ -n "$account" ] || exec "$@"
+    HOME=$(getent passwd "$account" | cut -d: -f6)
+    export HOME USER="$account" LOGNAME="$account" SPORE_DIR SPORE_PREFIX
+    unset XDG_RUNTIME_DIR
+    exec setpriv --reuid "$account" --regid "$(id -g "$account")" --init-groups "$@"
+}
+
+# Root does not write in the account's directory, where any name could be a symlink.
+write_state() {
+    printf '%s\n' "$2" | (become tee "$1") >/dev/null
+}
+
+# Continues with the command $1 as the account, from a copy of this script that the account can read.
+hand_over() {
+    [ -n "$account" ] || return 0
+    copy=$SPORE_PREFIX/spore-spot.sh
+    cmp -s "$0" "$copy" || install -m 755 "$0" "$copy" || fail "$copy cannot be written"
+    (become test -r "$copy" -a -x "$SPORE") || fail "$account cannot read $SPORE_PREFIX; set SPORE_PREFIX to another directory"
+    cd /
+    become sh "$copy" "$1"
+}
 
 # --- interpreter, node name and address ---
 
@@ -137,17 +196,90 @@ firmware() {
 # --- installing and joining ---
 
 # The `current` symlink is created last and atomically, so an interrupted installation never looks complete.
-install_spore() {
-    [ ! -x "$SPORE" ] || return 0
+# shellcheck disable=SC2030 # the functions below run in this subshell
+install_spore() (
+    [ ! -x "$SPORE" ] || exit 0
     [ -n "${SPORE_BUNDLE:-}${SPORE_PACKAGE:-}$SPORE_INDEX" ] ||
         fail "SPORE_BUNDLE is not set; name a bundle of \`make bundle\`, a file or an http(s) address"
-    python=$(find_python) || fail "there is no Python 3.11 or later; install one, or name it with SPORE_PYTHON"
-    release="$SPORE_PREFIX/releases/spot-$$"
-    mkdir -p "$SPORE_PREFIX/releases"
+    umask 022 # every user runs the release
+    unwritable="$SPORE_PREFIX cannot be written; set SPORE_PREFIX to another directory"
+    must "$unwritable" mkdir -p "$SPORE_PREFIX/releases"
+    release=$(mktemp -d "$SPORE_PREFIX/releases/spot-XXXXXX") || fail "$unwritable"
+    work=$release
+    trap 'rm -rf "$work"' EXIT
+    chmod 755 "$release"
+    [ -z "${SPORE_BUNDLE:-}" ] || unpack_bundle "$release/bundle"
+    if [ -f "$release/bundle/bin/spore" ]; then
+        install_tree "$release/bundle"
+    else
+        install_wheels
+        work=$release/bundle
+    fi
+    ln -sfn "releases/${release##*/}" "$SPORE_PREFIX/current.$$"
+    must "$unwritable" mv -T "$SPORE_PREFIX/current.$$" "$SPORE_PREFIX/current"
+)
+
+# Runs a command, or fails with the message $1 and the command's output.
+must() {
+    message=$1
+    shift
+    output=$("$@" 2>&1) || fail "$message${output:+ ($output)}"
+}
+
+unpack_bundle() {
+    mkdir "$1"
+    archive=$SPORE_BUNDLE
+    case "$SPORE_BUNDLE" in
+    http://* | https://*)
+        archive=$1.tar.gz
+        must "the bundle $SPORE_BUNDLE cannot be fetched" download "$SPORE_BUNDLE" "$archive"
+        ;;
+    esac
+    [ -e "$archive" ] || fail "the bundle $SPORE_BUNDLE does not exist; correct SPORE_BUNDLE"
+    must "the bundle $SPORE_BUNDLE cannot be unpacked" extract "$archive" "$1"
+    rm -f "$1.tar.gz"
+    [ -f "$1/bin/spore" ] || [ -d "$1/wheels" ] || fail "$SPORE_BUNDLE is not a bundle of spore; build one with \`make bundle\`"
+}
+
+download() {
+    if command -v curl >/dev/null; then
+        curl -sSfL --retry 3 --speed-time 60 "$1" -o "$2"
+    elif command -v wget >/dev/null; then
+        wget -T 60 -O "$2" "$1"
+    else
+        "$(find_python || echo python3)" -c 'import sys, urllib.request; urllib.request.urlretrieve(*sys.argv[1:])' "$@"
+    fi
+}
+
+extract() {
+    if command -v tar >/dev/null && command -v gzip >/dev/null; then
+        tar -xof "$1" -C "$2"
+    else
+        "$(find_python || echo python3)" -m tarfile --extract "$@"
+    fi
+}
+
+# Installs an unpacked bundle with the same name and files as the Ansible role, which can then upgrade this machine.
+install_tree() {
+    libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || libc="no glibc"
+    must "the bundle does not run on this machine ($(uname -m), $libc): it needs glibc 2.28 or later, and must be built with \`make bundle MACHINES=$(uname -m)\`" \
+        "$1/bin/spore" --version
+    name=$(cat "$1/release" 2>/dev/null) || name="${output##* }-$$" # bundles up to 0.5.0 lack the file
+    release=$SPORE_PREFIX/releases/$name
+    say "installing into $release"
+    [ ! -d "$1/client" ] || cp "$1"/client/*.whl "$1"
+    touch "$1/requirements.txt"
+    sync -f "$1" 2>/dev/null || true
+    mv -T "$1" "$release" 2>/dev/null || [ -x "$release/bin/spore" ] || fail "$release is damaged; delete it"
+}
+
+# Installs the older kind of bundle, or a package, into a virtual environment.
+install_wheels() {
+    remedy="use the bundle of \`make bundle\`, which includes Python"
+    # shellcheck disable=SC2046 # one word each
+    python=$(find_python $(pythons_of "$release/bundle")) ||
+        fail "there is no Python 3.11 or later; name one with SPORE_PYTHON, or $remedy"
     if [ -n "${SPORE_BUNDLE:-}" ]; then
-        unpack_bundle "$release/bundle"
-        # shellcheck disable=SC2046 # one word each
-        python=$(find_python $(pythons_of "$release/bundle"))
         set -- --no-index --no-deps --require-hashes --find-links "$release/bundle/wheels" -r "$release/bundle/requirements.txt"
     else
         # pip picks the highest version across all its indexes, so override the machine's extra indexes.
@@ -155,32 +287,27 @@ install_spore() {
         set -- ${SPORE_INDEX:+--index-url "$SPORE_INDEX"} "${SPORE_PACKAGE:-spore-agent}"
     fi
     say "installing with $python into $release"
-    "$python" -m venv --without-pip "$release" || fail "$python cannot create a virtual environment (Debian: apt install python3-venv)"
-    pip_for "$release" install --quiet --no-compile --disable-pip-version-check "$@" ||
-        { rm -rf "$release"; fail "the install failed; see above"; }
+    must "$python cannot create a virtual environment; $remedy" "$python" -m venv --without-pip "$release"
+    must "the install failed" pip_for "$release" install --quiet --no-compile --disable-pip-version-check "$@"
     [ ! -d "$release/bundle/client" ] || cp "$release"/bundle/client/*.whl "$release/"
-    rm -rf "$release/bundle"
-    ln -s "releases/spot-$$" "$SPORE_PREFIX/current.$$"
-    mv -T "$SPORE_PREFIX/current.$$" "$SPORE_PREFIX/current"
 }
 
-unpack_bundle() {
-    mkdir -p "$1"
-    case "$SPORE_BUNDLE" in
-    http://* | https://*)
-        fetched="$1/bundle.tar.gz"
-        if command -v curl >/dev/null 2>&1; then
-            curl -sSfL "$SPORE_BUNDLE" -o "$fetched"
-        else
-            "$python" -c 'import sys, urllib.request; urllib.request.urlretrieve(sys.argv[1], sys.argv[2])' "$SPORE_BUNDLE" "$fetched"
-        fi || fail "the bundle $SPORE_BUNDLE cannot be fetched"
-        ;;
-    *) fetched=$SPORE_BUNDLE ;;
+# Makes `spore` a command for this node, if spore is in its default directory and the name is free.
+install_command() (
+    case $SPORE_PREFIX in
+    /opt/spore) file=/usr/local/bin/spore ;;
+    "${HOME:-}/.local/share/spore") file=$HOME/.local/bin/spore ;;
+    *) exit 0 ;;
     esac
-    # Unpack with Python, because some images lack tar and gzip.
-    "$python" -c 'import sys, tarfile; tarfile.open(sys.argv[1]).extractall(sys.argv[2])' "$fetched" "$1" ||
-        fail "$SPORE_BUNDLE is not a bundle from \`make bundle\`"
-}
+    umask 022
+    [ ! -e "$file" ] && [ ! -L "$file" ] && mkdir -p "${file%/*}" && cat >"$file" <<END && chmod 755 "$file"
+#!/bin/sh
+[ -n "\${SPORE_DIR:-}" ] || export SPORE_DIR=$(quoted "$SPORE_DIR")
+exec $(quoted "$SPORE") "\$@"
+END
+)
+
+quoted() { printf '%s\n' "$1" | sed "s/'/'\\\\''/g; s/.*/'&'/"; }
 
 # Runs the bundle's pip, or else the system's, for the new environment. Debian's Python cannot install pip into it.
 pip_for() {
@@ -200,25 +327,40 @@ pip_for() {
     fi
 }
 
+# A failed join leaves a key in identity/, but no certificate.
+has_joined() { [ -e "$SPORE_DIR/identity/node.pem" ]; }
+
 join_cluster() {
-    [ ! -d "$SPORE_DIR/identity" ] || return 0
-    [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token\` on an issuer"
+    ! has_joined || return 0
     name=$(node_name)
     try=1
-    until printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name"; do
-        [ "$try" -lt "$JOIN_TRIES" ] || fail "$name could not join after $try tries; see above"
+    until output=$(printf '%s' "$SPORE_TOKEN" | "$SPORE" join - "$SPORE_DIR" --node "$name" 2>&1); do
+        case $output in # a refused token may still work once the clock is set, or its issuer is back
+        *'[token_invalid]'*) [ "$try" -lt "$FAILURES_MAX" ] || write_state "$FAILURE_FILE" "$name could not join: $output" ;;
+        esac
+        [ "$try" -lt "$JOIN_TRIES" ] || fail "$name could not join after $try tries: $output"
+        say "$output"
         sleep "$((try * try))"
         try=$((try + 1))
     done
+    rm -f "$FAILURE_FILE"
+    printf '%s\n' "$output"
 }
 
 # --- running ---
 
+# The steps of the command $1, `start` or `run`, that need no other node.
 prepare() {
+    choose_account
+    make_folder
+    [ "$(running_pid)" = $$ ] || write_state "$PID_FILE" $$ || fail "$SPORE_DIR cannot be written"
+    (become rm -f "$FAILURE_FILE")
+    starting=1
+    trap 'exit 143' TERM INT # PID 1 ignores signals without a handler; nothing has been ingested yet
     install_spore
-    export_addresses
-    join_cluster
-    unset SPORE_TOKEN
+    install_command 2>/dev/null || true # the agent does not need it
+    has_joined || [ -n "${SPORE_TOKEN:-}" ] || fail "SPORE_TOKEN is not set; make one with \`spore token\` on an issuer"
+    hand_over "$1"
 }
 
 export_addresses() {
@@ -237,8 +379,8 @@ forward() {
 
 # Restarts the agent when it exits and forwards signals to it. After SIGTERM or SIGINT, exits together with the agent.
 supervise() {
-    child='' stopping='' pause=1
-    trap 'stopping=1; forward TERM' TERM INT
+    child='' stopping='' pause=1 crashes=0
+    trap 'stopping=1; forward TERM; rm -f "$FAILURE_FILE" || true' TERM INT
     trap 'forward USR1' USR1
     trap 'forward HUP' HUP
     while :; do
@@ -249,8 +391,14 @@ supervise() {
         await_child
         child=
         [ -z "$stopping" ] || exit "$code"
-        [ "$code" != 2 ] || fail "the agent cannot run as it is configured (exit 2); see above"
-        [ "$(($(date +%s) - began))" -lt 60 ] || pause=1
+        [ "$code" != 2 ] || fail "the agent cannot run as it is configured (exit 2); see its log"
+        [ "$(($(date +%s) - began))" -lt 60 ] || pause=1 crashes=0
+        crashes=$((code == 0 ? 0 : crashes + 1))
+        if [ "$crashes" -lt "$FAILURES_MAX" ]; then
+            rm -f "$FAILURE_FILE"
+        else
+            write_state "$FAILURE_FILE" "the agent has exited $crashes times in a row, last with $code"
+        fi || true # a full or read-only disk must not end the restarts
         say "the agent exited with $code; restarting it in $pause s"
         sleep "$pause" &
         wait $! || true
@@ -282,29 +430,38 @@ running_pid() {
     printf '%s\n' "$pid"
 }
 
-# An existing directory keeps its permissions.
+# An existing directory keeps its permissions, and its owner unless it is an empty one of root's.
 make_folder() {
-    [ -d "$SPORE_DIR" ] || { mkdir -p "$SPORE_DIR" && chmod 700 "$SPORE_DIR"; }
+    [ -d "$SPORE_DIR" ] || (umask 077 && become mkdir -p "$SPORE_DIR") 2>/dev/null ||
+        must "$SPORE_DIR cannot be created; set SPORE_DIR to another directory" install -d -m 700 "$SPORE_DIR"
+    [ -n "$account" ] || return 0
+    find "$SPORE_DIR" -maxdepth 0 -type d -user 0 -empty -exec chown -h "$account:" {} +
+    (become test -w "$SPORE_DIR") ||
+        fail "$account cannot write $SPORE_DIR; to change the agent's account, run \`chown -R $account:\` on it and on the node's root"
 }
 
 run() {
-    make_folder
-    if pid=$(running_pid) && [ "$pid" != $$ ]; then
+    if pid=$(running_pid) && [ "$pid" != $$ ] && [ "$pid" != "$PPID" ]; then # the parent may be `start`
         fail "already running (process $pid)"
     fi
-    echo $$ >"$PID_FILE"
-    trap 'exit 143' TERM INT # PID 1 ignores signals without a handler; nothing has been ingested yet
-    prepare
+    prepare run
+    export_addresses
+    join_cluster
+    unset SPORE_TOKEN
     supervise
 }
 
 start() {
-    if pid=$(running_pid); then
+    if pid=$(running_pid) && [ "$pid" != $$ ]; then
         echo "already running (process $pid)"
         return 0
     fi
-    make_folder
-    if [ "$(wc -c <"$LOG_FILE" 2>/dev/null || echo 0)" -gt "$LOG_BYTES_MAX" ]; then
+    prepare start
+    if [ "$(id -u)" = 0 ] && [ -z "${SPORE_USER:-}" ]; then
+        say "the agent runs as root, and other users cannot use it; SPORE_USER names the account that trains"
+    fi
+    must "$LOG_FILE cannot be written" touch "$LOG_FILE"
+    if [ "$(wc -c <"$LOG_FILE")" -gt "$LOG_BYTES_MAX" ]; then
         mv "$LOG_FILE" "$LOG_FILE.1"
     fi
     if command -v setsid >/dev/null 2>&1; then
@@ -312,7 +469,43 @@ start() {
     else
         nohup sh "$0" run >>"$LOG_FILE" 2>&1 </dev/null &
     fi
+    echo $! >"$PID_FILE.new"
+    mv "$PID_FILE.new" "$PID_FILE"
     echo "started; the log is $LOG_FILE"
+}
+
+ready() {
+    case "$#:${1:-}" in
+    0:) seconds=0 ;;
+    [12]:--wait) seconds=${2:-$READY_SECONDS} ;;
+    *) seconds= ;;
+    esac
+    [ "$seconds" -ge 0 ] 2>/dev/null || fail "usage: spore-spot.sh ready [--wait [SECONDS]]"
+    began=$(date +%s)
+    until responds; do
+        waited=$(($(date +%s) - began))
+        pid=$(running_pid) || pid= # before the failure is read, because a process writes that and then exits
+        if [ -s "$FAILURE_FILE" ]; then
+            not_ready 2 "failed: $(become cat "$FAILURE_FILE")"
+        elif [ -n "$pid" ]; then
+            [ "$waited" -lt "$seconds" ] || not_ready 1 "still starting"
+        elif [ "$waited" -ge "$seconds" ] || [ "$waited" -ge "$LAUNCH_SECONDS" ]; then
+            not_ready 3 "not running in $SPORE_DIR; run \`spore-spot.sh start\`"
+        fi
+        sleep 1
+    done
+}
+
+responds() {
+    choose_account
+    [ -e "$SPORE_DIR/agent.sock" ] && (become "$SPORE" status --json --dir "$SPORE_DIR") >/dev/null 2>&1
+}
+
+# Exits with the code $1, after the end of the log and the message $2.
+not_ready() {
+    (become tail -n 5 "$LOG_FILE") >&2 2>/dev/null || true
+    say "$2"
+    exit "$1"
 }
 
 stop() {
@@ -341,7 +534,10 @@ start) start ;;
 run) run ;;
 stop) stop ;;
 status) status ;;
-ready) [ -x "$SPORE" ] && "$SPORE" status --json --dir "$SPORE_DIR" >/dev/null ;;
+ready)
+    shift
+    ready "$@"
+    ;;
 install) install_spore ;;
 exec)
     shift
@@ -349,7 +545,9 @@ exec)
     install_spore
     export_addresses
     export SPORE_DIR
-    exec "$SPORE" "$@"
+    [ -z "${SPORE_USER:-}" ] || choose_account # the caller's program changes its user only on request
+    [ -z "$account" ] || make_folder
+    become "$SPORE" "$@"
     ;;
 safe)
     shift

@@ -1,5 +1,6 @@
-"""Tests which Python and which package index a host installs from, using real pip and a stub wheel."""
+"""Tests how the role and the spot script install both kinds of bundle, using real pip and stubs of spore."""
 
+import io
 import os
 import shutil
 import subprocess
@@ -10,10 +11,16 @@ from hashlib import sha256
 from pathlib import Path
 
 import pip
+import pytest
 
+from tests.support.agents import tool
 from tests.support.paths import ROOT
 
 DEPLOY = ROOT / "deploy"
+INSTALL = DEPLOY / "ansible/roles/spore_agent/files/install.py"
+RELEASE = "1.0-0123456789"
+AS_PYTHON_3_10 = "import runpy, sys; sys.version_info = (3, 10, 12); runpy.run_path(sys.argv.pop(1), None, '__main__')"
+PROGRAMS = "sh id mkdir mktemp chmod cat rm tar gzip uname cp touch sync mv ln sed"
 
 
 def wheel(folder: Path, version: str) -> Path:
@@ -68,8 +75,8 @@ def test_the_script_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> 
 
 
 def test_the_role_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
-    install = DEPLOY / "ansible/roles/spore_agent/files/install.py"
-    command = [sys.executable, install, bundle(tmp_path, "3.99"), tmp_path / "release", tmp_path / "current"]
+    paths = [bundle(tmp_path, "3.99"), tmp_path / "release", tmp_path / "current"]
+    command = [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, *paths]
     subprocess.run(command, env={**os.environ, "PATH": pythons(tmp_path, "3.99")}, check=True)
     assert (tmp_path / "used").read_text() == "3.99\n"
 
@@ -82,3 +89,72 @@ def test_an_extra_index_configured_on_the_machine_is_not_queried_for_our_package
     (tmp_path / "pip.conf").write_text(f"[global]\nextra-index-url = {(tmp_path / 'public').as_uri()}\n")
     env = {"SPORE_INDEX": (tmp_path / "own").as_uri(), "PIP_CONFIG_FILE": str(tmp_path / "pip.conf")}
     assert installed_by_the_script(tmp_path, SPORE_PYTHON=sys.executable, **env) == "1"
+
+
+def archive_of(path: Path, files: dict[str, str]) -> Path:
+    with tarfile.open(path, "w:gz") as archive:
+        for name, text in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(text), 0o755
+            archive.addfile(entry, io.BytesIO(text.encode()))
+    return path
+
+
+def install_on_stock_image(installer: str, archive: Path) -> subprocess.CompletedProcess[str]:
+    """Install beside the archive with a strict umask. The role has only Python 3.10, and the script has none."""
+    folder = archive.parent
+    (folder / "releases").mkdir()
+    (folder / "bin").mkdir()
+    for name in PROGRAMS.split():
+        (folder / "bin" / name).symlink_to(tool(name))
+    commands: dict[str, list[str | Path]] = {
+        "role": [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, archive, folder / "releases" / RELEASE, "current"],
+        "script": ["sh", DEPLOY / "spot/spore-spot.sh", "install"],
+    }
+    env = {"PATH": f"{folder}/bin", "HOME": str(folder), "SPORE_PREFIX": str(folder), "SPORE_BUNDLE": str(archive)}
+    return subprocess.run(commands[installer], env=env, umask=0o077, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("installer", ["role", "script"])
+def test_both_installers_make_the_same_release_that_every_user_can_read(tmp_path: Path, installer: str) -> None:
+    files = {"release": RELEASE, "bin/spore": "#!/bin/sh\n", "client/spore_client-1.whl": ""}
+    done = install_on_stock_image(installer, archive_of(tmp_path / "renamed.tgz", files))
+    assert done.returncode == 0, done.stderr
+    (release,) = tmp_path.glob("releases/*")
+    assert release.name == RELEASE
+    for name in (".", "bin/spore", "spore_client-1.whl", "requirements.txt"):
+        assert (release / name).stat().st_mode & 0o004
+
+
+@pytest.mark.parametrize("installer", ["role", "script"])
+@pytest.mark.parametrize(
+    ("files", "lost_bytes", "cause"),
+    [
+        ({"bin/spore": "#!/bin/sh\nexit 126"}, 0, f"`make bundle MACHINES={os.uname().machine}`"),
+        ({"bin/spore": "#!/bin/sh\n"}, 4, "cannot be unpacked"),
+        ({"README": ""}, 0, "not a bundle of spore"),
+        ({"wheels/blake3-1-cp399-cp399-any.whl": ""}, 0, "includes Python"),
+    ],
+)
+def test_an_unusable_bundle_is_refused_with_the_cause_and_leaves_nothing(
+    tmp_path: Path, installer: str, files: dict[str, str], lost_bytes: int, cause: str
+) -> None:
+    archive = archive_of(tmp_path / "bundle.tar.gz", files)
+    os.truncate(archive, archive.stat().st_size - lost_bytes)
+    done = install_on_stock_image(installer, archive)
+    assert done.returncode != 0
+    assert cause in done.stderr
+    assert not list(tmp_path.glob("releases/*"))
+
+
+@pytest.mark.parametrize(
+    ("name", "first"),
+    [
+        ("spore-bundle.tar.gz", "release"),
+        (f"spore-{RELEASE}-linux-x86_64.tar.gz", "bin"),
+        (f"spore-{RELEASE}.tar.gz", "requirements.txt"),
+    ],
+)
+def test_the_role_finds_the_release_name_of_every_kind_of_bundle(tmp_path: Path, name: str, first: str) -> None:
+    archive = archive_of(tmp_path / name, {first: RELEASE})
+    assert subprocess.check_output([sys.executable, INSTALL, archive], text=True) == f"{RELEASE}\n"

@@ -15,12 +15,12 @@ import psutil
 import pytest
 import yaml
 
-from deploy.bundle import build
 from node.cli.app import spore
 from tests.support.agents import GENEROUS_SECONDS, running, tool
 from tests.support.bare_machines import add_bundle, bare_machine
 from tests.support.paths import ROOT
 from tests.support.recipes import TRAINER, validator
+from tests.tools.built_bundle import built_bundle
 
 SPOT = ROOT / "deploy/spot"
 GUIDE = (ROOT / "docs/guides/spot-instances.md").read_text()
@@ -87,7 +87,8 @@ def test_the_start_commands_continue_a_run_on_the_next_rented_machine(tmp_path: 
 @pytest.mark.soak
 def test_the_image_is_installed_from_a_bundle_without_a_package_index(tmp_path: Path) -> None:
     """Runs the Dockerfile's install command locally."""
-    build(ROOT, tmp_path / "dist")
+    (tmp_path / "dist").mkdir()
+    (tmp_path / "dist/spore-bundle.tar.gz").symlink_to(built_bundle())
     (line,) = [each for each in (ROOT / "deploy/spot/Dockerfile").read_text().splitlines() if each.startswith("RUN")]
     command = line.partition("target=/dist ")[2].replace("/dist/", f"{tmp_path}/dist/")
     command = command.replace("/opt/spore/", f"{ROOT}/deploy/spot/")

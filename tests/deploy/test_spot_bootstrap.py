@@ -18,13 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from deploy.bundle import build
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from tests.fleet import base
 from tests.support.agents import tool
 from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.paths import ROOT
+from tests.tools.built_bundle import built_bundle
 
 ISSUER, NETWORK, BITS = "10.96.0.1", "10.96.0", 24
 JOIN_SECONDS = 20.0
@@ -35,7 +35,34 @@ mount -t proc proc "$1/proc"
 mount --bind /dev "$1/dev"
 mount --bind "$2" "$1/mnt"
 exec chroot "$1" /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ "$3" "$4" "$5" "$6" \
-    sh /mnt/spore-spot.sh run
+    SPORE_METADATA_URL=http://127.0.0.1:9 sh -exc "$7"
+"""
+SET_UPS = {
+    "root at boot": "cp /mnt/* /root; cd /root; (umask 077; SPORE_USER=ubuntu sh spore-spot.sh start)",
+    "sudo": "SUDO_USER=ubuntu $spot start",
+    "the user": 'su ubuntu -c "$spot start"',
+    "a changed account": """
+        $spot start; $spot ready --wait; $spot stop
+        SPORE_USER=ubuntu $spot start 2>&1 | grep 'chown -R ubuntu:'
+        chown -R ubuntu: /var/lib/spore
+        $spot start""",
+}
+LOGIN = """
+rm /usr/bin/python3*
+useradd -m -s /bin/bash ubuntu
+chmod 700 /home/ubuntu
+spot='sh /mnt/spore-spot.sh'
+{set_up}
+su - ubuntu <<'END'
+set -ex
+sh /mnt/spore-spot.sh ready --wait
+umask 077
+spore run --name run7 --dir outputs -- sh -c 'echo weights >outputs/model.pt'
+spore get model/best.pt
+grep best best.pt
+sh /mnt/spore-spot.sh stop
+END
+test -z "$(find /var/lib/spore /home/ubuntu ! -user ubuntu)"
 """
 
 
@@ -54,7 +81,8 @@ def given() -> Iterator[Path]:
         tool(name)
     with tempfile.TemporaryDirectory(prefix="spore-spot-") as folder:
         shutil.copy(ROOT / "deploy" / "spot" / "spore-spot.sh", folder)
-        shutil.copy(build(ROOT, Path(folder) / "dist"), Path(folder) / "bundle.tar.gz")
+        shutil.copy(built_bundle(), Path(folder) / "bundle.tar.gz")
+        Path(folder).chmod(0o755)
         yield Path(folder)
 
 
@@ -116,8 +144,10 @@ def until(condition, what: str, seconds: float = PATIENCE_SECONDS) -> float:  # 
 
 
 @contextmanager
-def machine(namespace: str, given: Path, token: str, node: str) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
-    """Start a minimal machine whose PID 1 is the script, and delete its root afterwards."""
+def machine(
+    namespace: str, given: Path, token: str, node: str, boot: str = "exec sh /mnt/spore-spot.sh run"
+) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+    """Start a minimal machine whose PID 1 runs `boot`, and delete its root afterwards."""
     with tempfile.TemporaryDirectory(prefix="spore-spot-root-") as folder, ExitStack() as undo:
         run("mount", "-t", "tmpfs", "-o", "size=2g", "tmpfs", folder)
         undo.callback(run, "umount", "--lazy", folder)
@@ -132,6 +162,7 @@ def machine(namespace: str, given: Path, token: str, node: str) -> Iterator[tupl
                 *("--kill-child=KILL", "sh", "-euc", INNER, "machine", f"{folder}/root", str(given)),
                 *(f"SPORE_TOKEN={token}", f"SPORE_NODE={node}", "SPORE_BUNDLE=/mnt/bundle.tar.gz"),
                 f"SPORE_FLUSH_SECONDS={AMPLE_FLUSH_SECONDS}",
+                boot,
             ],
             stdout=undo.enter_context((Path(folder) / "console.log").open("wb")),
             stderr=subprocess.STDOUT,
@@ -164,6 +195,21 @@ def test_a_bare_machine_is_in_the_cluster_within_twenty_seconds_twice_in_a_row(g
                 signal_inside(process, signal.SIGTERM)
                 assert process.wait(PATIENCE_SECONDS) == 0
             until(lambda node=node: (peers(keeper) or {}).get(node) == "left", f"{node} has left the cluster")
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("set_up", SET_UPS)
+def test_the_login_user_trains_with_private_files_in_a_private_home(given: Path, tmp_path: Path, set_up: str) -> None:
+    with networks(2) as names, issuer(tmp_path / "keeper", names[1]) as keeper:
+        spore = ("env", f"SPORE_DIR={keeper}", sys.executable, "-m", "node.cli")
+        (tmp_path / "best.pt").write_text("best")
+        run(*spore, "put", str(tmp_path / "best.pt"), "--kind", "model")
+        with Client(keeper) as client:
+            token = client.ask("token", ttl_seconds=600.0, uses=1, ephemeral=True)["token"]
+        with machine(names[2], given, token, "gpu", LOGIN.format(set_up=SET_UPS[set_up])) as (process, folder):
+            assert process.wait(PATIENCE_SECONDS) == 0, (folder / "console.log").read_text()
+        run(*spore, "restore", "run7", str(tmp_path / "restored"))
+        assert (tmp_path / "restored/model.pt").read_text() == "weights\n"
 
 
 def signal_inside(process: subprocess.Popen[bytes], number: int) -> None:

@@ -23,21 +23,25 @@ STAND_IN = """#!/bin/sh
 # Notes what it is asked and told; `agent` lives until TERM, or ends at once with the code or signal in the file `ends`.
 echo "$@" >>"{notes}/calls"
 if [ "$1" = join ]; then
-    [ ! -s "{notes}/refusals" ] || {{ sed -i 1d "{notes}/refusals"; echo refused >&2; exit 1; }}
-    cat >"{notes}/token"
     mkdir -p "$3/identity"
+    while [ -e "{notes}/slow" ]; do sleep 0.05; done
+    [ ! -s "{notes}/refusals" ] || {{ head -n 1 "{notes}/refusals" >&2; sed -i 1d "{notes}/refusals"; exit 1; }}
+    cat >"{notes}/token"
+    touch "$3/identity/node.pem"
     exit 0
 fi
 [ "$1" != safe ] || exit 1
+[ "$1" != status ] || exec test -e "{notes}/ready"
 env | grep ^SPORE_ | sort >"{notes}/environment"
 trap 'echo TERM >>"{notes}/signals"; exit 7' TERM
 trap 'echo USR1 >>"{notes}/signals"' USR1
 trap 'echo HUP >>"{notes}/signals"' HUP
 if [ -s "{notes}/ends" ]; then
-    how=$(cat "{notes}/ends")
-    rm "{notes}/ends"
+    how=$(head -n 1 "{notes}/ends")
+    sed -i 1d "{notes}/ends"
     case "$how" in SIG*) kill -"${{how#SIG}}" $$ ;; *) exit "$how" ;; esac
 fi
+touch "$2/agent.sock"
 echo ready >>"{notes}/ready"
 while :; do sleep 0.05 & wait $!; done
 """
@@ -215,8 +219,9 @@ def test_a_reused_pid_is_not_mistaken_for_the_script(machine: Machine) -> None:
     assert machine.call("status").returncode == 3
 
 
-def test_without_a_token_the_script_says_what_to_do(machine: Machine) -> None:
-    done = machine.call("run", SPORE_TOKEN="")
+@pytest.mark.parametrize("command", ["run", "start"])
+def test_without_a_token_the_script_says_what_to_do(machine: Machine, command: str) -> None:
+    done = machine.call(command, SPORE_TOKEN="")
     assert done.returncode == 2
     assert "SPORE_TOKEN is not set; make one with `spore token`" in done.stderr
 
@@ -230,15 +235,53 @@ def test_spore_is_never_installed_by_name_from_a_public_index(tmp_path: Path) ->
     assert "SPORE_BUNDLE is not set; name a bundle" in done.stderr
 
 
-def test_without_python_the_script_says_what_to_do(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    shutil.rmtree(tmp_path / "prefix")
-    (tmp_path / "bin").mkdir()
-    for name in ("sh", "id", "mkdir", "chmod", "cat", "tr", "grep", "rm", "date"):
-        (tmp_path / "bin" / name).symlink_to(tool(name))
-    done = machine.call("run", PATH=str(tmp_path / "bin"), SPORE_BUNDLE="bundle.tar.gz")
+def test_start_and_ready_name_the_cause_of_a_failed_installation(machine: Machine, tmp_path: Path) -> None:
+    started = machine.call("start", SPORE_PREFIX=str(tmp_path / "new"), SPORE_BUNDLE="absent.tar.gz")
+    for done in (started, machine.call("ready", "--wait")):
+        assert done.returncode == 2
+        assert "absent.tar.gz does not exist" in done.stderr
+    assert machine.call("start").returncode == 0
+    assert machine.call("ready", "--wait").returncode == 0
+
+
+def test_ready_waits_for_a_node_that_is_starting(machine: Machine) -> None:
+    assert machine.call("ready").returncode == 3
+    (machine.notes / "slow").touch()
+    machine.call("start")
+    assert machine.call("ready", "--wait", "1").returncode == 1
+    assert machine.call("ready").returncode == 1
+    assert "usage" in machine.call("ready", "--wait", "soon").stderr
+    (machine.notes / "slow").unlink()
+    assert machine.call("ready", "--wait").returncode == 0
+
+
+@pytest.mark.parametrize("machine", ["sh"], indirect=True)
+@pytest.mark.parametrize(
+    ("note", "line", "cause"),
+    [
+        ("ends", "2", "cannot run as it is configured"),
+        ("ends", "1", "times in a row"),
+        pytest.param("refusals", "expired [token_invalid]", "could not join: expired", marks=pytest.mark.soak),
+    ],
+)
+def test_ready_stops_waiting_after_a_failure(machine: Machine, note: str, line: str, cause: str) -> None:
+    (machine.notes / note).write_text(f"{line}\n" * 20)
+    machine.call("start")
+    done = machine.call("ready", "--wait")
     assert done.returncode == 2
-    assert "no Python 3.11 or later" in done.stderr
+    assert cause in done.stderr
+
+
+def test_the_key_of_a_failed_join_does_not_count_as_an_identity(machine: Machine) -> None:
+    (machine.directory / "identity").mkdir(parents=True)
+    machine.run()
+    assert machine.read("token") == ["spore1-x"]
+
+
+def test_an_unknown_account_is_refused(machine: Machine) -> None:
+    done = machine.call("start", SPORE_USER="no-such-user")
+    assert done.returncode == 2
+    assert "no such account" in done.stderr
 
 
 @pytest.mark.parametrize("name", ["spot/spore-spot.sh", "spot/slurm.sbatch", "helm/spore/files/holder.sh"])
