@@ -53,8 +53,10 @@ import spore_command
 del sys.argv[:2]
 
 # In the C locale, Python sets LC_CTYPE for itself and its children (PEP 538).
-with open("/proc/self/environ", "rb") as file:
-    original = dict(each.partition(b"=")[::2] for each in file.read().split(b"\\0"))
+original = os.environb
+if os.path.exists("/proc/self/environ"):  # the chroot in which an image is built may lack it
+    with open("/proc/self/environ", "rb") as file:
+        original = dict(each.partition(b"=")[::2] for each in file.read().split(b"\\0"))
 if b"LC_CTYPE" in original:
     os.environb[b"LC_CTYPE"] = original[b"LC_CTYPE"]
 else:
