@@ -2,11 +2,11 @@
 # Drains hosts one at a time, so that they are safe to stop. With -e stop=true it also stops them:
 #   ansible-playbook -i distributed_hosts.yaml drain.yml --limit NODE [-e stop=true]
 # site.yml (or `systemctl start spore`) brings them back.
-- name: Drain
+- name: Check the hosts
   hosts: spore
   gather_facts: false
+  any_errors_fatal: true
   become: true
-  serial: 1
   tasks:
     - name: Check that --limit names the hosts
       ansible.builtin.assert:
@@ -14,6 +14,20 @@
         fail_msg: "name the hosts to drain: --limit NODE"
         quiet: true
 
+    - name: Find the hosts that answer
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: select
+      vars:
+        spore_agent_must_answer: true # nothing is known about the files of an absent host
+
+- name: Drain
+  hosts: spore_present
+  gather_facts: false
+  any_errors_fatal: true
+  become: true
+  serial: 1
+  tasks:
     - name: Inspect the host
       ansible.builtin.include_role:
         name: spore_agent

@@ -5,24 +5,56 @@
 - name: Validate the request
   hosts: spore
   gather_facts: false
+  any_errors_fatal: true
+  become: true
   tasks:
     - name: Check that a known node was named
       ansible.builtin.assert:
         that: node is defined and node in groups['all']
-        fail_msg: "name the node with -e node=NODE, spelled as in the hosts file"
+        fail_msg: "name the node with -e node=NODE, spelled as in the inventory"
         quiet: true
       run_once: true
+
+    - name: Leave out a lost node
+      ansible.builtin.meta: end_host
+      when: inventory_hostname == node and lost | default(false) | bool
+
+    - name: Find the hosts that answer
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: select
+
+- name: Check that the node can be removed
+  hosts: spore
+  gather_facts: false
+  any_errors_fatal: true
+  run_once: true
+  vars:
+    spore_others: "{{ groups['spore_present'] | default([]) | difference([node]) }}"
+  tasks:
+    - name: Check that another node answers
+      ansible.builtin.assert:
+        that: spore_others | length > 0
+        fail_msg: "no other node answers, so {{ node }} cannot be removed"
+        quiet: true
+
+    - name: Check that the node answers
+      ansible.builtin.assert:
+        that: hostvars[node].spore_agent_reached.unreachable is undefined
+        fail_msg: "{{ node }} does not answer, so it cannot be drained; if it is gone for good, add -e lost=true"
+        quiet: true
 
     - name: Check that another issuer remains
       ansible.builtin.assert:
-        that: groups['issuers'] | difference([node]) | length > 0 or lost | default(false) | bool
-        fail_msg: "{{ node }} is the only issuer: mark another host `issuer: true`, run site.yml, and then remove it"
+        that: spore_issuers | intersect(spore_others) | length > 0 or lost | default(false) | bool
+        fail_msg: >-
+          no issuer other than {{ node }} answers: start one, or mark another host `issuer: true` and run site.yml
         quiet: true
-      run_once: true
 
 - name: Drain and stop the node
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
     - name: Drain and stop
@@ -53,19 +85,20 @@
             spore_agent_taken: [identity]
 
 - name: Remove the node from the cluster
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
     - name: Announce the removal on one node, which gossips it to the others
-      when: inventory_hostname == groups['spore'] | difference([node]) | first
+      when: inventory_hostname == (spore_issuers + ansible_play_hosts) | select('in', ansible_play_hosts) | reject('eq', node) | first
       block:
         - name: Run spore remove
           ansible.builtin.command:
             argv:
               - "{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore"
               - remove
-              - "{{ node }}"
+              - "{{ hostvars[node].spore_node | default(node) }}"
               - --json
               - --dir={{ spore_agent_dir | default('/var/lib/spore') }}
           register: spore_removed

@@ -4,13 +4,27 @@
 - name: Find the previous release
   hosts: spore
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
+    - name: Find the hosts that answer
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: select
+
     - name: Inspect the host
       ansible.builtin.include_role:
         name: spore_agent
         tasks_from: look
 
+    - name: Read when the releases were installed
+      ansible.builtin.find:
+        paths: "{{ spore_agent_prefix | default('/opt/spore') }}/releases"
+        file_type: directory
+      run_once: true
+      register: spore_releases
+
+    # Two releases qualify if a host missed the last rollback. The older one is then the target.
     - name: Choose the release that all hosts have but not all run
       ansible.builtin.set_fact:
         spore_agent_release: >-
@@ -18,7 +32,8 @@
           {%- for host in ansible_play_hosts -%}
           {%- set all.have = all.have | intersect(hostvars[host].spore_agent_found.in_use) -%}
           {%- endfor -%}
-          {{ all.have | difference([spore_common]) | first | default('') }}
+          {{ spore_releases.files | sort(attribute='ctime') | map(attribute='path') | map('basename')
+             | select('in', all.have) | reject('eq', spore_common) | first | default('') }}
       vars:
         spore_used: "{{ ansible_play_hosts | map('extract', hostvars, ['spore_agent_found', 'in_use', 0]) | unique }}"
         spore_common: "{{ spore_used[0] if spore_used | length == 1 else '' }}"
@@ -31,11 +46,12 @@
       run_once: true
 
 - name: Roll back
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   serial: >-
-    {{ spore_serial | default(groups | dict2items | selectattr('key', 'match', 'batch_') | sort(attribute='key')
+    {{ spore_serial | default(groups | dict2items | selectattr('key', 'match', 'spore_batch_') | sort(attribute='key')
        | map(attribute='value') | map('length') or [1]) }}
   max_fail_percentage: 0
   tasks:
@@ -43,8 +59,9 @@
       ansible.builtin.include_tasks: tasks/upgrade_batch.yml
 
 - name: Verify the cluster
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
     - name: Postflight

@@ -1,11 +1,17 @@
 ---
 # Prints each host's status and changes nothing. It fails if an agent is unhealthy or does not respond.
+# An absent ephemeral host is only listed.
 - name: Query every host
   hosts: spore
   gather_facts: false
   become: true
   any_errors_fatal: false
   tasks:
+    - name: Find the hosts that answer
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: survey
+
     - name: Query the agent
       ansible.builtin.command:
         argv: ["{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore", status, --json, "--dir={{ spore_agent_dir | default('/var/lib/spore') }}"]

@@ -5,8 +5,14 @@
 - name: Check the hosts
   hosts: spore
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
+    - name: Find the hosts that answer
+      ansible.builtin.include_role:
+        name: spore_agent
+        tasks_from: select
+
     - name: Preflight
       ansible.builtin.include_role:
         name: spore_agent
@@ -24,11 +30,12 @@
         tasks_from: look
 
 - name: Upgrade
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   serial: >-
-    {{ spore_serial | default(groups | dict2items | selectattr('key', 'match', 'batch_') | sort(attribute='key')
+    {{ spore_serial | default(groups | dict2items | selectattr('key', 'match', 'spore_batch_') | sort(attribute='key')
        | map(attribute='value') | map('length') or [1]) }}
   max_fail_percentage: 0
   tasks:
@@ -37,7 +44,7 @@
         that: ansible_play_batch | map('extract', hostvars, 'spore_domain') | unique | length == 1
         fail_msg: >-
           {{ ansible_play_batch | join(', ') }} are in different failure domains and must not stop together;
-          with --limit, add -e spore_serial=1
+          leave spore_serial unset, or set it to 1
         quiet: true
       run_once: true
 
@@ -45,8 +52,9 @@
       ansible.builtin.include_tasks: tasks/upgrade_batch.yml
 
 - name: Verify the cluster
-  hosts: spore
+  hosts: spore_present
   gather_facts: false
+  any_errors_fatal: true
   become: true
   tasks:
     - name: Postflight

@@ -104,6 +104,24 @@ def test_the_cli_lists_groups_and_rejects_a_bad_file_with_every_error(tmp_path: 
     assert "Did you mean role?" in said
 
 
+def test_an_ordinary_inventory_is_matched_by_variable_name_or_address(tmp_path: Path) -> None:
+    (tmp_path / "hosts.yaml").write_text(HOSTS)
+    request = {
+        "path": "hosts.yaml",
+        "directories": [str(tmp_path / "elsewhere"), str(tmp_path)],
+        "required": ["head"],
+        "names": ["head", "alias", "gh-a", "10.0.0.3", "web"],
+        "nodes": ["boss", "", "", "", ""],
+        "addresses": ["", "10.0.0.2", "", "", ""],
+    }
+    described = inventory.describe(request)
+    nodes = {name: host["spore_node"] for name, host in described["hosts"].items()}
+    assert nodes == {"head": "boss", "gh-a": "gh-a", "10.0.0.3": "gh-b"}
+    assert described["shared"]["spore_issuers"] == described["shared"]["spore_batches"][-1] == ["head"]
+    with pytest.raises(inventory.AnsibleParserError, match="no separate entry for alias, web"):
+        inventory.describe(request | {"required": request["names"]})
+
+
 FLEETS = st.dictionaries(st.from_regex(r"[a-z][a-z0-9]{0,5}", fullmatch=True), st.sampled_from("abcdef"), max_size=80)
 
 

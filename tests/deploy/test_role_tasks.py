@@ -27,7 +27,9 @@ def prefix(tmp_path: Path) -> Path:
 
 
 def play(prefix: Path, tasks: str, **variables: object) -> subprocess.CompletedProcess[str]:
+    variables.setdefault("spore_agent_account", {"launcher": []})
     variables |= {
+        "spore_node": "delta",
         "ansible_python_interpreter": sys.executable,
         "ansible_remote_tmp": str(prefix / "remote"),
         "ansible_become": False,
@@ -44,10 +46,7 @@ def play(prefix: Path, tasks: str, **variables: object) -> subprocess.CompletedP
 
 @pytest.mark.root
 def test_a_stopped_agent_is_started_and_does_not_count_as_drained_if_that_fails(prefix: Path) -> None:
-    script = prefix.parent / "spot/spore-spot.sh"
-    script.parent.mkdir()
-    script.write_text('#!/bin/sh\necho "cannot $1"; exit 1\n')
-    done = play(prefix, "drain")
+    done = play(prefix, "drain", spore_agent_account={"launcher": ["sh", "-c", 'echo "cannot $1"; exit 1']})
     assert done.returncode != 0
     assert "cannot start" in done.stdout
 

@@ -24,14 +24,14 @@ def test_a_new_setting_is_not_distributed_until_every_host_is_upgraded(
         program.parent.mkdir(parents=True)
         program.write_text(f'#!/bin/sh\ncd "{code}" && exec "{sys.executable}" -m node.cli "$@"\n')
         program.chmod(0o755)
-    (check,) = [
-        task for task in yaml.safe_load((ANSIBLE / "site.yml").read_text())[0]["tasks"] if "understood" in str(task)
-    ]
+    steps = (ANSIBLE / "roles/spore_agent/tasks/main.yml").read_text()
+    assert steps.index("understood.yml") < steps.index("install.yml") < steps.index("start.yml")
+    check = {"import_role": {"name": "spore_agent", "tasks_from": "understood"}}
     facts = {
         "ansible_python_interpreter": sys.executable,
         "spore_agent_prefix": f"{tmp_path}/{{{{ inventory_hostname }}}}",
         "spore_agent_found": {"in_use": ["one"]},
-        "spore_hosts_file": str(tmp_path / "my hosts.yaml"),
+        "spore_hosts_path": str(tmp_path / "my hosts.yaml"),
     }
     play = {"hosts": "all", "connection": "local", "gather_facts": False, "vars": facts}
     plays = [play | {"tasks": [task]} for task in (check, {"debug": {"msg": "handed out"}})]

@@ -1,5 +1,10 @@
 ---
 # Switches one batch of upgrade.yml or rollback.yml to `spore_agent_release`, and reverts it on failure.
+- name: Leave out the hosts that no longer answer
+  ansible.builtin.include_role:
+    name: spore_agent
+    tasks_from: reach
+
 - name: Read the agent's status
   ansible.builtin.command:
     argv: ["{{ spore_agent_prefix | default('/opt/spore') }}/current/bin/spore", status, --json, "--dir={{ spore_agent_dir | default('/var/lib/spore') }}"]

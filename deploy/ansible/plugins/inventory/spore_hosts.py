@@ -1,12 +1,15 @@
 """Ansible inventory plugin that reads `distributed_hosts.yaml`, so that there is only one list of hosts.
 
-If Ansible runs in a separate environment, the plugin imports this project from its own checkout. An invalid file
-is rejected with all of its errors, as in `spore check`.
+If Ansible runs in a separate environment, the plugin imports this project from its checkout or collection. An
+invalid file is rejected with all of its errors, as in `spore check`.
+
+With any other inventory, the role runs this file as a script to get the same variables; see `describe`.
 """
 
 from __future__ import annotations
 
 import importlib.util
+import json
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
@@ -40,7 +43,6 @@ description:
 options: {}
 """
 
-JOIN_GROUPS = ("admitting", "joining")  # filled by site.yml
 BATCH_SHARE = 0.1  # share of the hosts that may stop at once: 90% keep working, and 1,000 hosts take ten batches
 
 
@@ -58,17 +60,9 @@ class InventoryModule(BaseInventoryPlugin):
             fleet = load_fleet(path)
         except (ConfigError, OSError) as error:
             raise AnsibleParserError(str(error)) from error
-        shared = fleet_variables(fleet, Path(path).resolve())
-        for group in (
-            "spore",
-            "issuers",
-            "first_issuer",
-            "persistent",
-            "ephemeral",
-            "excluded",
-            "unreachable",
-            *JOIN_GROUPS,
-        ):
+        reachable = {name: name for name, host in fleet.hosts.items() if ssh_address(host)}
+        shared = fleet_variables(fleet, Path(path).resolve(), reachable)
+        for group in ("spore", "issuers", "first_issuer", "persistent", "ephemeral", "excluded", "unreachable"):
             inventory.add_group(group)
         in_order = [name for batch in shared["spore_batches"] for name in batch]
         for name in dict.fromkeys([*in_order, *sorted(fleet.hosts)]):
@@ -79,7 +73,7 @@ class InventoryModule(BaseInventoryPlugin):
                 inventory.set_variable(name, key, value)
         if shared["spore_issuer"]:
             inventory.add_child("first_issuer", shared["spore_issuer"])
-        for number, batch in enumerate(shared["spore_batches"], 1):  # `serial` can read groups, but not variables
+        for number, batch in enumerate(shared["spore_batches"], 1):
             for name in batch:
                 inventory.add_child(inventory.add_group(f"batch_{number:04}"), name)
         for key, value in shared.items():
@@ -111,6 +105,7 @@ def host_variables(fleet: Fleet, host: Host) -> dict[str, Any]:
     _, port = split_address(host.listen_address)
     opened = [(routing.workspace, True), *routing.allowed_paths]
     found = {
+        "spore_node": host.name,
         "spore_address": host.dial_address or "",
         "spore_listen_port": port or PORT_DEFAULT,
         "spore_root": host.root or "",
@@ -141,17 +136,22 @@ def connection(host: Host) -> dict[str, Any]:
     return found | {"ansible_ssh_common_args": shlex.join([word for option in options for word in ("-o", option)])}
 
 
-def fleet_variables(fleet: Fleet, path: Path) -> dict[str, Any]:
-    """Return the variables shared by all hosts. `spore_batches` lists the hosts that may stop together."""
-    reachable = {name: host for name, host in sorted(fleet.hosts.items()) if ssh_address(host)}
-    issuers = [name for name, host in reachable.items() if host.issuer]
-    stops = batches({name: fleet.domain(name) for name in reachable}, last=issuers)
+def fleet_variables(fleet: Fleet, path: Path, names: Mapping[str, str]) -> dict[str, Any]:
+    """Return the variables shared by all hosts. `names` maps the nodes of the inventory to their names there.
+
+    `spore_batches` lists the hosts that may stop together. It and `spore_issuers` use inventory names.
+    """
+    reachable = {node: host for node, host in sorted(fleet.hosts.items()) if node in names or ssh_address(host)}
+    issuers = [names.get(node, node) for node, host in reachable.items() if host.issuer]
     return {
         "spore_cluster": fleet.cluster,
         "spore_hosts_file": str(path),
+        "spore_hosts_path": str(path),  # an operator's own `spore_hosts_file` may be relative
         "spore_min_copies": fleet.routing.min_copies,
         "spore_issuer": issuers[0] if issuers else "",
-        "spore_batches": stops,
+        "spore_issuers": issuers,
+        "spore_holder_domains": {node: fleet.domain(node) for node, host in reachable.items() if not host.excluded},
+        "spore_batches": batches({name: fleet.domain(node) for node, name in names.items()}, last=issuers),
     }
 
 
@@ -172,3 +172,44 @@ def batches(domains: Mapping[str, str], last: Sequence[str] = ()) -> list[list[s
         else:
             made.append([name])
     return made
+
+
+def describe(request: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the variables for the hosts of an ordinary inventory. tasks/hosts_file.yml builds the request."""
+    if not request["path"]:
+        raise AnsibleParserError("set spore_hosts_file to the path of distributed_hosts.yaml")
+    paths = [directory / Path(request["path"]).expanduser() for directory in map(Path, request["directories"])]
+    path = next(filter(Path.exists, paths), paths[0]).resolve()
+    fleet = load_fleet(path)
+    names = inventory_names(fleet, request)
+    hosts = {name: host_variables(fleet, fleet.hosts[node]) for node, name in names.items()}
+    unlisted = [name for name in request["required"] if name not in hosts]
+    if unlisted:
+        raise AnsibleParserError(
+            f"{path} has no separate entry for {', '.join(unlisted)}: add one, or set spore_node to the entry's name"
+        )
+    return {"shared": fleet_variables(fleet, path, names), "hosts": hosts}
+
+
+def inventory_names(fleet: Fleet, request: Mapping[str, Any]) -> dict[str, str]:
+    """Map nodes to inventory hosts: by `spore_node`, by name, or else by an address that only one node has."""
+    nodes_at: dict[str, list[str]] = {}
+    for node, host in fleet.hosts.items():
+        nodes_at.setdefault(ssh_address(host), []).append(node)
+    by_name: dict[str, str] = {}
+    by_address: dict[str, str] = {}
+    for name, stated, address in zip(request["names"], request["nodes"], request["addresses"], strict=True):
+        candidates = nodes_at.get(address or name, [])
+        if (stated or name) in fleet.hosts:
+            by_name.setdefault(stated or name, name)
+        elif not stated and len(candidates) == 1:
+            by_address.setdefault(candidates[0], name)
+    return by_address | by_name
+
+
+if __name__ == "__main__":
+    try:
+        answer = describe(json.loads(sys.argv[1]))
+    except (AnsibleParserError, ConfigError, OSError) as failure:
+        answer = {"error": str(failure)}
+    sys.stdout.write(json.dumps(answer))

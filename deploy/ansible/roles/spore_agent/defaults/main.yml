@@ -1,10 +1,10 @@
 ---
 # meta/argument_specs.yml describes these variables.
-spore_agent_bundle: "{{ playbook_dir }}/../../dist/spore-bundle.tar.gz"
+spore_agent_bundle: "{{ role_path | realpath }}/../../../../dist/spore-bundle.tar.gz"
 spore_agent_prefix: /opt/spore
 spore_agent_dir: /var/lib/spore
-spore_agent_user: spore
-spore_agent_group: spore
+spore_agent_user: "{{ spore_agent_account.user | default(ansible_user) | default('root') }}"
+spore_agent_group: "{{ spore_agent_account.group | default(spore_agent_user) }}"
 spore_agent_supplementary_groups: []
 spore_agent_environment: {}
 spore_agent_alerts: {}

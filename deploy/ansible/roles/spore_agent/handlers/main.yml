@@ -24,9 +24,7 @@
 
 - name: Restart the agent without systemd
   ansible.builtin.command:
-    argv: ["{{ spore_agent_prefix }}/spore-spot.sh", "{{ item }}"]
-  become: true
-  become_user: "{{ spore_agent_user }}"
+    argv: "{{ spore_agent_spot_command + [item] }}"
   environment: "{{ spore_agent_spot_environment }}"
   loop: [stop, start]
   changed_when: true

@@ -4,6 +4,8 @@ argument_specs:
     short_description: Installs, configures and runs the spore agent
     description:
       - The inventory plugin C(spore_hosts) sets the variables that come from the hosts file. These options cover the rest.
+      - With another inventory, set C(spore_hosts_file) to the path of the hosts file. A host is found there by
+        C(spore_node), by its inventory name or by its address.
     options: &options
       spore_agent_bundle:
         type: path
@@ -16,10 +18,14 @@ argument_specs:
         description: The node's data directory. It must be on a local disk.
       spore_agent_user:
         type: str
-        description: User that runs the agent. It is created if it does not exist.
+        description: >-
+          User that runs the agent. The default is the account of the installed agent, or else the SSH login. A missing
+          user is created, and an existing one is never modified. Another value switches an installed agent.
       spore_agent_group:
         type: str
-        description: The agent's group. Its members may use the agent's local socket.
+        description: >-
+          A group whose members may use the agent too. By default an installed agent keeps its group, a user that the
+          role creates gets the group C(spore), and the agent of any other user is private.
       spore_agent_supplementary_groups:
         type: list
         elements: str
@@ -51,7 +57,7 @@ argument_specs:
         description: The agent's memory limit.
       spore_agent_umask:
         type: str
-        description: The agent's umask. With the default, every user on the host can read published files.
+        description: The agent's umask. With the default, every user who can enter the root can read published files.
       spore_agent_join_anew:
         type: bool
         description: Replace an identity that has expired or was revoked.

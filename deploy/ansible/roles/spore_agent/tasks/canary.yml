@@ -1,11 +1,22 @@
 ---
 # Puts a test artifact on one host and waits for copies on two others, in different failure domains if possible.
+- name: List the live members
+  ansible.builtin.command:
+    argv: ["{{ spore_agent_prefix }}/current/bin/spore", status, --cluster, --json, "--dir={{ spore_agent_dir }}"]
+  run_once: true
+  register: spore_agent_members
+  changed_when: false
+  check_mode: false
+
 - name: Check that a new artifact becomes durable
   run_once: true
   when: spore_agent_canary_hosts | length > 0
   vars:
-    spore_agent_canary_hosts: "{{ groups['spore'] | difference(groups['excluded']) | difference([inventory_hostname]) }}"
-    spore_agent_canary_domains: "{{ spore_agent_canary_hosts | map('extract', hostvars, 'spore_domain') | unique }}"
+    spore_agent_canary_hosts: >-
+      {{ (spore_agent_members.stdout | from_json).cluster_members | selectattr('state', 'in', ['alive', 'suspect'])
+         | map(attribute='node') | select('in', spore_holder_domains)
+         | difference((spore_agent_absent + [inventory_hostname]) | map('extract', hostvars, 'spore_node')) }}
+    spore_agent_canary_domains: "{{ spore_agent_canary_hosts | map('extract', spore_holder_domains) | unique }}"
   block:
     - name: Put a canary
       ansible.builtin.command:

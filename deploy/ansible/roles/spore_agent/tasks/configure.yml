@@ -5,7 +5,8 @@
     state: directory
     owner: "{{ spore_agent_user }}"
     group: "{{ spore_agent_group }}"
-    mode: "0750"
+    mode: "{{ '0750' if spore_agent_account.shared else '0700' }}"
+  when: spore_agent_account.manages_directory
 
 - name: Create the root directory for users' files
   ansible.builtin.file:
@@ -13,12 +14,20 @@
     state: directory
     owner: "{{ spore_agent_user }}"
     group: "{{ spore_agent_group }}"
-    mode: "0775"
-  when: spore_root != '' and not spore_agent_found.root
+    mode: "{{ '0775' if spore_agent_account.shared else '0700' }}"
+  when: not spore_agent_found.root
+
+# Earlier releases left the default root to the agent, which created it with mode 755. A symlink is not followed.
+- name: Let the group create directories in the default root
+  ansible.builtin.command:
+    argv: [find, "{{ spore_agent_root }}", -maxdepth, "0", -group, "{{ spore_agent_group }}", -perm, "755", -print, -exec, chmod, g+w, "{}", +]
+  register: spore_agent_opened
+  changed_when: spore_agent_opened.stdout != ''
+  when: spore_root == '' and spore_agent_account.shared and spore_agent_account.is_service
 
 - name: Install the hosts file
   ansible.builtin.copy:
-    src: "{{ spore_hosts_file }}"
+    src: "{{ spore_hosts_path }}"
     dest: "{{ spore_agent_dir }}/distributed_hosts.yaml"
     owner: "{{ spore_agent_user }}"
     group: "{{ spore_agent_group }}"
@@ -43,7 +52,7 @@
     dest: /etc/spore/environment
     owner: root
     group: "{{ spore_agent_group }}"
-    mode: "0640"
+    mode: "{{ '0640' if spore_agent_account.shared else '0600' }}"
   notify: Restart the agent
   no_log: true
 
@@ -68,6 +77,3 @@
     group: root
     mode: "0644"
   when: not spore_agent_found.systemd
-
-- name: Set up the node's identity
-  ansible.builtin.import_tasks: identity.yml

@@ -3,10 +3,8 @@
 # already detected existing identities.
 - name: Create the cluster
   ansible.builtin.command:
-    argv: ["{{ spore_agent_prefix }}/current/bin/spore", init, "{{ spore_agent_dir }}", --node, "{{ inventory_hostname }}"]
+    argv: "{{ spore_agent_command + ['init', spore_agent_dir, '--node', spore_node] }}"
     creates: "{{ spore_agent_dir }}/identity/node.pem"
-  become: true
-  become_user: "{{ spore_agent_user }}"
   when: inventory_hostname == spore_agent_issuer and not (ansible_check_mode and not spore_agent_found.identity)
 
 - name: Join
@@ -21,7 +19,9 @@
 
     - name: Ask the issuer for a token
       ansible.builtin.command:
-        argv: ["{{ spore_agent_prefix }}/current/bin/spore", token, --ttl, 15m, --dir, "{{ spore_agent_dir }}"]
+        argv: ["{{ spore_agent_other_paths.prefix }}/current/bin/spore", token, --ttl, 15m, --dir, "{{ spore_agent_other_paths.dir }}"]
+      vars:
+        spore_agent_other: "{{ spore_agent_issuer }}"
       delegate_to: "{{ spore_agent_issuer }}"
       register: spore_agent_token
       changed_when: true
@@ -37,11 +37,9 @@
     - name: Join the cluster
       ansible.builtin.command:
         argv: >-
-          {{ [spore_agent_prefix ~ '/current/bin/spore', 'join', '-', spore_agent_dir, '--node', inventory_hostname]
+          {{ spore_agent_command + ['join', '-', spore_agent_dir, '--node', spore_node]
              + (['--anew'] if spore_agent_join_anew | bool else []) }}
         stdin: "{{ spore_agent_token.stdout }}"
-      become: true
-      become_user: "{{ spore_agent_user }}"
       register: spore_agent_joined
       changed_when: true
       failed_when: false
@@ -55,14 +53,17 @@
 
 - name: Copy the CA key to the other issuers
   when:
-    - "'issuers' in group_names"
+    - inventory_hostname in spore_issuers
+    - spore_agent_holders | length > 0 or spore_agent_somebody_joins # otherwise the key's holders are absent
     - inventory_hostname != spore_agent_issuer
     - not spore_agent_found.authority
     - not ansible_check_mode
   block:
     - name: Read the key of the first issuer
       ansible.builtin.slurp:
-        src: "{{ spore_agent_dir }}/identity/ca.key"
+        src: "{{ spore_agent_other_paths.dir }}/identity/ca.key"
+      vars:
+        spore_agent_other: "{{ spore_agent_issuer }}"
       delegate_to: "{{ spore_agent_issuer }}"
       register: spore_agent_first_key
       no_log: true

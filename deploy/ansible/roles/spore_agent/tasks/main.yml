@@ -1,16 +1,58 @@
 ---
-- name: Preflight
-  ansible.builtin.import_tasks: preflight.yml
+- name: Check the hosts
   tags: [always]
+  block:
+    - name: Survey
+      ansible.builtin.import_tasks: survey.yml
+
+    - name: Preflight
+      ansible.builtin.import_tasks: preflight.yml
+
+    - name: Check the account
+      ansible.builtin.import_tasks: check_account.yml
+
+- name: Compare the hosts file with the releases in use
+  ansible.builtin.import_tasks: understood.yml
+  tags: [configure]
+
+- name: Create a missing account
+  ansible.builtin.import_tasks: create_account.yml
+  tags: [install, configure]
 
 - name: Install
   ansible.builtin.import_tasks: install.yml
   tags: [install]
 
-- name: Configure
-  ansible.builtin.import_tasks: configure.yml
+- name: Choose an issuer
+  ansible.builtin.import_tasks: issuer.yml
+  tags: [configure, run]
+
+# Each item includes the tasks for one host, so that one agent is stopped at a time.
+- name: Switch accounts
+  ansible.builtin.include_tasks:
+    file: switch_account.yml
+    apply:
+      tags: [configure]
+      any_errors_fatal: true
+  loop: "{{ [inventory_hostname] if spore_agent_account.switches else [] }}"
+  loop_control:
+    loop_var: spore_agent_host
   tags: [configure]
 
-- name: Run
-  ansible.builtin.import_tasks: run.yml
-  tags: [run]
+- name: Start the issuer that admits the others
+  ansible.builtin.include_tasks: start.yml
+  when: inventory_hostname == spore_agent_issuer and spore_agent_somebody_joins
+  tags: [configure, run]
+
+- name: Start all others
+  ansible.builtin.include_tasks: start.yml
+  when: inventory_hostname != spore_agent_issuer or not spore_agent_somebody_joins
+  tags: [configure, run]
+
+- name: Delete the CA key from former issuers
+  ansible.builtin.include_tasks:
+    file: retire.yml
+    apply:
+      tags: [configure]
+  when: spore_agent_found.authority and inventory_hostname not in spore_issuers
+  tags: [configure]

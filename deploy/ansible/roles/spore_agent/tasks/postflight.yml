@@ -1,5 +1,8 @@
 ---
 # Verifies the cluster: every agent sees all others, all run the same release, and a canary becomes durable.
+- name: Leave out the hosts that no longer answer
+  ansible.builtin.import_tasks: reach.yml
+
 - name: Check that every agent responds
   block:
     - name: Query every agent
@@ -24,7 +27,7 @@
     quiet: true
   vars:
     spore_agent_unseen: >-
-      {{ ansible_play_hosts | difference([inventory_hostname])
+      {{ ansible_play_hosts | difference([inventory_hostname]) | map('extract', hostvars, 'spore_node')
          | difference((spore_agent_status.stdout | from_json).cluster_members | selectattr('state', 'in', ['alive', 'suspect']) | map(attribute='node')) }}
 
 - name: Check that all agents run the same release

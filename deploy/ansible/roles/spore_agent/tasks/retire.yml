@@ -3,9 +3,12 @@
 # leaves the cluster loses its whole identity (`spore_agent_taken`).
 - name: Look for the key on the issuers
   ansible.builtin.stat:
-    path: "{{ spore_agent_dir }}/identity/ca.key"
+    path: "{{ spore_agent_other_paths.dir }}/identity/ca.key"
+  vars:
+    spore_agent_other: "{{ item }}"
   delegate_to: "{{ item }}"
-  loop: "{{ groups['issuers'] | difference([inventory_hostname]) }}"
+  loop: "{{ spore_agent_issuers_to_ask | difference([inventory_hostname]) }}"
+  ignore_unreachable: true
   register: spore_agent_others
 
 - name: Delete the key or identity from this host
@@ -13,7 +16,7 @@
     path: "{{ spore_agent_dir }}/{{ item }}"
     state: absent
   loop: "{{ spore_agent_taken | default(['identity/ca.key', 'identity/ca.next.key']) }}"
-  when: spore_agent_others.results | selectattr('stat.exists') | length > 0
+  when: spore_agent_others.results | selectattr('stat', 'defined') | selectattr('stat.exists') | length > 0
   register: spore_agent_retired
 
 - name: Make the agent renew its certificate at an issuer

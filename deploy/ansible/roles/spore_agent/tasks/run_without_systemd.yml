@@ -2,7 +2,7 @@
 # Vast.ai and RunPod containers have no service manager, so spore-spot.sh supervises the agent there.
 - name: Install spore-spot.sh
   ansible.builtin.copy:
-    src: "{{ playbook_dir }}/../spot/spore-spot.sh"
+    src: spore-spot.sh
     dest: "{{ spore_agent_prefix }}/spore-spot.sh"
     owner: root
     group: root
@@ -10,9 +10,7 @@
 
 - name: Start the agent
   ansible.builtin.command:
-    argv: ["{{ spore_agent_prefix }}/spore-spot.sh", start]
-  become: true
-  become_user: "{{ spore_agent_user }}"
+    argv: "{{ spore_agent_spot_command + ['start'] }}"
   environment: "{{ spore_agent_spot_environment }}"
   register: spore_agent_started
   changed_when: "'already' not in spore_agent_started.stdout"

@@ -8,9 +8,7 @@
 
 - name: Stop the agent without systemd
   ansible.builtin.command:
-    argv: ["{{ spore_agent_prefix }}/spore-spot.sh", stop]
-  become: true
-  become_user: "{{ spore_agent_user }}"
+    argv: "{{ spore_agent_spot_command + ['stop'] }}"
   environment: "{{ spore_agent_spot_environment }}"
   register: spore_agent_stopped
   changed_when: "'does not run' not in spore_agent_stopped.stdout"

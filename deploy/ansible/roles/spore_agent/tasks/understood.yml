@@ -8,7 +8,7 @@
       - -c
       - 'f=$(mktemp) && base64 -d >"$f" && "$0" check "$f"; r=$?; rm -f "$f"; exit $r'
       - "{{ spore_agent_prefix }}/current/bin/spore"
-    stdin: "{{ lookup('pipe', 'base64 < ' ~ spore_hosts_file | quote) }}"
+    stdin: "{{ lookup('pipe', 'base64 < ' ~ spore_hosts_path | quote) }}"
   when: spore_agent_found.in_use != []
   register: spore_agent_understood
   check_mode: false

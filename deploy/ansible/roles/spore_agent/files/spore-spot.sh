@@ -1,0 +1,1 @@
+../../../../spot/spore-spot.sh

@@ -1,0 +1,41 @@
+---
+# Chooses the host that admits new nodes. Members need no issuer to be configured.
+- name: Look for the CA key on issuers outside this run
+  ansible.builtin.stat:
+    path: "{{ spore_agent_other_paths.dir }}/identity/ca.key"
+  vars:
+    spore_agent_other: "{{ item }}"
+  delegate_to: "{{ item }}"
+  loop: "{{ spore_agent_issuers_to_ask | difference(ansible_play_batch) }}"
+  ignore_unreachable: true
+  run_once: true
+  register: spore_agent_keys
+
+# Prefer an issuer that has the CA key, then any host that has it. For a new cluster, use the first issuer of this run.
+- name: Choose the issuer that admits the others
+  ansible.builtin.set_fact:
+    spore_agent_issuer: >-
+      {{ (spore_agent_holders | select('in', spore_issuers) | list + spore_agent_holders
+          + spore_issuers | select('in', ansible_play_batch) | list) | first | default('') }}
+    spore_agent_somebody_joins: "{{ spore_agent_join_anew | bool or spore_agent_newcomers | length > 0 }}"
+
+# An issuer that does not answer may have a cluster, even if no other host belongs to it.
+- name: Check that an issuer can admit the new hosts
+  ansible.builtin.assert:
+    that: spore_agent_holders | length > 0 or (spore_agent_silent_issuers == [] and spore_agent_issuer != '')
+    fail_msg: >-
+      {{ (spore_agent_newcomers or ansible_play_batch) | join(', ') }} cannot join, because no issuer with the CA key
+      answers. Run again with {{ (spore_agent_silent_issuers or spore_issuers) | join(' or ') }}, or leave the new hosts
+      out with --limit. If no cluster exists yet, remove `issuer: true` from the absent hosts for the first run.
+    quiet: true
+  run_once: true
+  when: spore_agent_somebody_joins
+
+- name: Refuse to create a second cluster
+  ansible.builtin.assert:
+    that: spore_agent_holders | length > 0 or spore_agent_silent_issuers | length > 0 or not spore_agent_found.identity
+    fail_msg: >-
+      {{ inventory_hostname }} belongs to a cluster, but no issuer has its CA key: put your backup of ca.key into
+      {{ spore_agent_dir }}/identity on {{ spore_issuer }}, or move {{ spore_agent_dir }} away on every host to create a new cluster
+    quiet: true
+  any_errors_fatal: true
