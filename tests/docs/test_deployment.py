@@ -1,20 +1,19 @@
 """The deployment test (tests/fleet) runs every console command of the deployment guide."""
 
 import ast
+import inspect
 import re
-from pathlib import Path
 
 from tests.fleet import page, sequence
+from tests.fleet.forms import FORMS
 from tests.support.paths import ROOT
 
-SEQUENCE = ast.parse(Path(sequence.__file__).read_text())
 PLAYBOOKS = ROOT / "deploy" / "ansible"
 
 
 def followed() -> set[str]:
-    """Return the headings that the full deployment test passes to `fleet.follow`."""
-    steps = {step.__name__ for step in sequence.FORMS["full"]}
-    functions = [node for node in SEQUENCE.body if isinstance(node, ast.FunctionDef) and node.name in steps]
+    """Return the headings that the long forms of the deployment test pass to `fleet.follow`."""
+    functions = [ast.parse(inspect.getsource(step)) for form in ("full", "upgrade") for step in FORMS[form].steps]
     calls = [node for function in functions for node in ast.walk(function) if isinstance(node, ast.Call)]
     follows = [call for call in calls if isinstance(call.func, ast.Attribute) and call.func.attr == "follow"]
     headings = [call.args[0] for call in follows]

@@ -1,8 +1,11 @@
-"""`python -m tests.fleet short|full|up`: test the Ansible deployment on containers with systemd and sshd.
+"""`python -m tests.fleet short|upgrade|full|up`: test the Ansible deployment on containers with systemd and sshd.
 
-`short` runs in CI on three hosts: it installs them and checks the result. `full` runs every command in
-docs/guides/deployment.md on five hosts and two spares. `up` installs five hosts and keeps them until it is
-interrupted. Needs root, mmdebstrap, and network access to build the base root and download wheels.
+- `short` runs in CI. It installs a self-play fleet, on which the login user then plays and trains.
+- `upgrade` installs that fleet with release 0.5.0, and upgrades it while the user's programs run.
+- `full` runs the other commands of docs/guides/deployment.md on five hosts and two spares.
+- `up` installs five hosts and keeps them until it is interrupted.
+
+Needs root, mmdebstrap, and network access to build the base root and the bundle.
 """
 
 from __future__ import annotations
@@ -17,18 +20,17 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.fleet import base, enclosure, sequence
-from tests.fleet.control_machine import ControlMachine, fetch_wheels
+from tests.fleet import base, enclosure
+from tests.fleet.control_machine import LOGS, ControlMachine, fetch_wheels
 from tests.fleet.fleet import Fleet
+from tests.fleet.forms import FORMS, MACHINES
 from tests.fleet.hosts import TestHost, run, start
+from tests.tools.built_bundle import built_bundle
 
 NEEDED = ("mmdebstrap", "unshare", "ip", "mount", "ssh", "ssh-keygen", "apt-config")
 WHEELS = "SPORE_FLEET_WHEELS"  # directory of the downloaded wheels, for the sandbox, which has no network
-WORK_BYTES = 8 << 30  # tmpfs limit; five hosts and two releases take about 1.5 GB
-FULL = ("alpha", "beta", "gamma", "delta", "epsilon")
-SHORT = FULL[:3]
-SPARE = ("zeta", "eta")  # initially not in the cluster
-CONTAINERS = ("epsilon", "eta")  # hosts without systemd
+BUNDLE = "SPORE_FLEET_BUNDLE"  # the bundle with Python; set it to test one that is already built
+WORK_BYTES = 8 << 30  # tmpfs limit; a host takes up to 500 MB
 
 
 def missing() -> str:
@@ -55,26 +57,37 @@ def main() -> int:
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="spore-wheels-") as wheels:
         with ThreadPoolExecutor(1) as beside:
-            fetching = beside.submit(fetch_wheels, Path(wheels))
-            base.root()
-            fetching.result()
-        print(f"base root and wheels: {time.monotonic() - began:.0f} s", flush=True)
+            building = beside.submit(base.root)
+            os.environ[BUNDLE] = os.environ.get(BUNDLE) or str(built_bundle())
+            if FORMS[form].needs_wheels:
+                fetch_wheels(Path(wheels))
+            building.result()
+        print(f"base root and bundle: {time.monotonic() - began:.0f} s", flush=True)
         os.environ[WHEELS] = wheels
         code = enclosure.reenter([form], Path(tempfile.gettempdir()))
     print(f"the fleet test ({form}) took {time.monotonic() - began:.0f} s: {'failed' if code else 'passed'}")
     return code
 
 
-def enclosed(form: str, work: Path) -> int:
-    """Run the test inside the sandbox. The hosts' disks are on tmpfs, because they need not outlive the run."""
+def create_fleet(name: str, work: Path) -> Fleet:
+    """Start a form's machines. Their disks are on tmpfs, because they need not outlive the run."""
+    form = FORMS[name]
     run("mount", "-t", "tmpfs", "-o", f"size={WORK_BYTES}", "fleet", str(work))
-    control = ControlMachine(work, Path(os.environ[WHEELS]))
-    names = SHORT if form == "short" else (*FULL, *SPARE)
-    hosts = [TestHost(name, number, work, base.root(), name not in CONTAINERS) for number, name in enumerate(names, 1)]
+    control = ControlMachine(work, Path(os.environ[WHEELS]), Path(os.environ[BUNDLE]), LOGS / name)
+    hosts = [
+        TestHost(host, MACHINES.index(host) + 1, work, base.root(), host in form.with_systemd)
+        for host in (*form.hosts, *form.spare)
+    ]
     start(hosts, control.key)
-    fleet = Fleet(control, hosts[: len(FULL)], hosts[len(FULL) :])
-    for step in sequence.FORMS[form]:
-        print(f"== {step.__name__.replace('_', ' ')}", flush=True)
+    return Fleet(control, hosts[: len(form.hosts)], hosts[len(form.hosts) :])
+
+
+def enclosed(form: str, work: Path) -> int:
+    """Run the test inside the sandbox."""
+    began = time.monotonic()
+    fleet = create_fleet(form, work)
+    for step in FORMS[form].steps:
+        print(f"== at {time.monotonic() - began:.0f} s: {step.__name__.replace('_', ' ')}", flush=True)
         try:
             step(fleet)
         except BaseException:
@@ -82,7 +95,7 @@ def enclosed(form: str, work: Path) -> int:
             raise
     if form == "up":
         print("to enter: nsenter --mount --net --pid --target $(pgrep --newest --full 'tests.fleet up') bash")
-        print(f"and there: ssh -i {control.key} root@{hosts[0].address}; cd {control.playbooks}")
+        print(f"and there: ssh -i {fleet.control.key} root@{fleet.hosts[0].address}; cd {fleet.control.playbooks}")
         sys.stdout.flush()
         signal.pause()
     return 0

@@ -1,6 +1,7 @@
 """The Ansible control machine: a checkout of the project, an SSH key and an operator's shell, without internet.
 
-The wheels that the operator would download are fetched before the sandbox is entered.
+The bundle with Python is built before the sandbox is entered, because that needs conda-forge. Inside, `make bundle`
+builds the older kind from wheels that were downloaded in advance.
 """
 
 from __future__ import annotations
@@ -10,21 +11,17 @@ import re
 import shutil
 import subprocess
 import sys
-import sysconfig
 import time
 import tomllib
 from dataclasses import dataclass, field
+from importlib.metadata import distribution
 from pathlib import Path
 
 from tests.fleet.hosts import run
 
 PROJECT = Path(__file__).resolve().parents[2]
-LOGS = PROJECT / "build" / "fleet"  # the output of each command in the latest run
+LOGS = PROJECT / "build" / "fleet"  # the output of each command in the latest run of each form
 COMMAND_TIMEOUT_SECONDS = 900.0  # a play takes about two minutes, but much longer on a loaded machine
-PARTS = (
-    *("protocol", "storage", "node", "simulations", "client", "deploy"),
-    *("spore_command.py", "pyproject.toml", "requirements-dev.txt", "README.md", "LICENSE", "Makefile"),
-)
 
 
 class CommandFailedError(AssertionError):
@@ -38,6 +35,12 @@ class CommandResult:
     output: str
     changed: dict[str, int]
 
+    @property
+    def absent(self) -> set[str]:
+        """The hosts that a playbook lists as absent."""
+        listed = re.search(r"catches\s+them\s+up:\s+((?:\w+,\s+)*\w+)", self.output)
+        return set(re.findall(r"\w+", listed[1])) if listed else set()
+
 
 @dataclass
 class ControlMachine:
@@ -45,16 +48,22 @@ class ControlMachine:
 
     work: Path
     wheels: Path
+    bundle: Path
+    logs: Path
     state: list[str] = field(default_factory=list)  # `cd` and `.` commands, replayed before every later command
     typed: int = 0
 
     def __post_init__(self) -> None:
-        self.checkout.mkdir()
-        for part in PARTS:
-            if (PROJECT / part).is_dir():
-                shutil.copytree(PROJECT / part, self.checkout / part, ignore=shutil.ignore_patterns("__pycache__"))
-            else:
-                shutil.copy(PROJECT / part, self.checkout)
+        shutil.rmtree(self.logs, ignore_errors=True)
+        self.logs.mkdir(parents=True)
+        listed = run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", ":!tests", cwd=PROJECT)
+        for name in listed.split("\0")[:-1]:
+            if (PROJECT / name).exists():
+                (self.checkout / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(PROJECT / name, self.checkout / name, follow_symlinks=False)
+        (self.checkout / "dist").mkdir()
+        shutil.copy(self.bundle, self.checkout / "dist")
+        (self.checkout / "dist/spore-bundle.tar.gz").symlink_to(self.bundle.name)
         for name in ("pyproject.toml", "requirements-dev.txt"):
             os.utime(self.checkout / name, (0, 0))  # so that make finds the virtual environment up to date
         (self.checkout / ".venv").symlink_to(sys.prefix)
@@ -80,13 +89,22 @@ class ControlMachine:
     @property
     def bundled(self) -> str:
         """The release name of the newest bundle."""
-        return (self.checkout / "dist/spore-bundle.tar.gz").resolve().name.removeprefix("spore-").split(".tar")[0]
+        name = (self.checkout / "dist/spore-bundle.tar.gz").resolve().name
+        return name.removeprefix("spore-").removesuffix(".tar.gz").partition("-linux-")[0]
 
     def use(self, release: str) -> None:
         """Select which of the built bundles the playbooks install."""
         newest = self.checkout / "dist/spore-bundle.tar.gz"
         newest.unlink()
-        newest.symlink_to(f"spore-{release}.tar.gz")
+        (bundle,) = newest.parent.glob(f"spore-{release}*.tar.gz")
+        newest.symlink_to(bundle.name)
+
+    def check_out(self, commit: str) -> Path:
+        """Extract an earlier commit into the work directory, under its name."""
+        archive = str(self.work / f"{commit}.tar")
+        run("git", "archive", f"--prefix={commit}/", "--output", archive, commit, cwd=PROJECT)
+        run("tar", "--extract", "--file", archive, cwd=self.work)
+        return self.work / commit
 
     def other_ansible(self) -> str:
         """Return the command for an Ansible in a separate environment that has every package except this project.
@@ -94,7 +112,7 @@ class ControlMachine:
         Python does not process `.pth` files in a directory that a `.pth` file added, so the editable install stays
         hidden.
         """
-        other, packages = self.work / "other", sysconfig.get_path("purelib")
+        other, packages = self.work / "other", distribution("ansible-core").locate_file("")
         run(sys.executable, "-m", "venv", "--without-pip", str(other))
         (found,) = other.glob("lib/python3*/site-packages")
         (found / "others.pth").write_text(f"{packages}\n")
@@ -111,12 +129,14 @@ class ControlMachine:
                 **os.environ,
                 "HOME": str(self.home),
                 "TZ": "PST8",  # the hosts use UTC
+                "BUNDLE": f"--wheels {self.wheels}",
                 "PIP_NO_INDEX": "1",
                 "PIP_FIND_LINKS": str(self.wheels),
                 "ANSIBLE_NOCOLOR": "1",
                 "ANSIBLE_SSH_EXTRA_ARGS": known_hosts,
             },
             check=False,
+            stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -124,8 +144,7 @@ class ControlMachine:
         )
         print(f"   {time.monotonic() - began:4.0f} s  $ {words}", flush=True)
         self.typed += 1
-        LOGS.mkdir(parents=True, exist_ok=True)
-        (LOGS / f"{self.typed:02}.log").write_text(f"$ {words}\n{done.stdout}")
+        (self.logs / f"{self.typed:02}.log").write_text(f"$ {words}\n{done.stdout}")
         if (done.returncode != 0) != fails:
             raise CommandFailedError(f"{words}: exit {done.returncode}\n{done.stdout[-8_000:]}")
         if words.startswith(("cd ", ". ")):
@@ -136,7 +155,7 @@ class ControlMachine:
 
 
 def fetch_wheels(folder: Path) -> None:
-    """Download the wheels that `make bundle` needs from pip's configured index."""
+    """Download the wheels for the older kind of bundle from pip's configured index."""
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
     wanted = [*project["build-system"]["requires"], *project["project"]["dependencies"], "pip"]
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "download", "--quiet"]

@@ -14,7 +14,8 @@ import yaml
 
 from tests.fleet import page
 from tests.fleet.control_machine import CommandResult, ControlMachine
-from tests.fleet.hosts import HostFailedError, TestHost
+from tests.fleet.hosts import LOGIN, METADATA_URL, HostFailedError, TestHost
+from tests.fleet.loop import Loop
 
 WATCHDOG_SECONDS = 20  # short, because the test waits this long for a hung agent
 HOSTS_FILE = "distributed_hosts.yaml"
@@ -26,7 +27,7 @@ class Fleet:
 
     control: ControlMachine
     hosts: list[TestHost]
-    spare: list[TestHost]  # running machines that are not in the cluster yet
+    spare: list[TestHost]  # running machines that Ansible has not installed
 
     def __post_init__(self) -> None:
         """Write the hosts file from docs/guides/deployment.md, restricted to the hosts that exist."""
@@ -35,7 +36,12 @@ class Fleet:
         self.hosts_file = "".join(line for line in lines if not line.startswith("  ") or _named(line) in names)
         settings = self.control.playbooks / "group_vars" / "all.yml"
         settings.parent.mkdir()
-        settings.write_text(f"spore_agent_watchdog_seconds: {WATCHDOG_SECONDS}\n")
+        variables = {
+            "spore_agent_watchdog_seconds": WATCHDOG_SECONDS,
+            "spore_agent_environment": {"SPORE_METADATA_URL": METADATA_URL},
+        }
+        settings.write_text(yaml.safe_dump(variables))
+        self.loop = Loop(self)
 
     @property
     def hosts_file(self) -> str:
@@ -50,6 +56,15 @@ class Fleet:
         kept = [line for line in self.hosts_file.splitlines(keepends=True) if _named(line) != name]
         self.hosts_file = "".join(kept)
         self.hosts.remove(self.host(name))
+
+    def edit_host(self, name: str, old: str, new: str) -> None:
+        """Replace the first `old` in a host's line of the hosts file."""
+        (line,) = (line for line in self.hosts_file.splitlines() if _named(line) == name)
+        assert old in line, line
+        self.hosts_file = self.hosts_file.replace(line, line.replace(old, new, 1))
+
+    def set_keys(self, name: str, keys: str) -> None:
+        self.edit_host(name, "{", f"{{{keys}, ")
 
     def mark(self, name: str, issuer: bool) -> None:
         """Set or clear a host's `issuer` flag in the hosts file."""
@@ -76,15 +91,15 @@ class Fleet:
 
     # --- running commands ---
 
-    def follow(self, heading: str, without: str = "") -> Iterator[tuple[str, CommandResult]]:
+    def follow(self, heading: str, without: tuple[str, ...] = ()) -> Iterator[tuple[str, CommandResult]]:
         """Run the commands in a section of docs/guides/deployment.md and yield each with its output.
 
-        Commands that contain `without` are skipped. An `export` on a host applies to the later commands. TOKEN is
-        replaced with the output of the last `spore token`.
+        Commands that contain a text of `without` are skipped. An `export` on a host applies to the later commands.
+        TOKEN is replaced with the output of the last `spore token`.
         """
         exported, token = "", ""
         for line in page.sections()[heading]:
-            if without and without in line.words:
+            if any(text in line.words for text in without):
                 continue
             words = re.sub(r"\bTOKEN\b", token, line.words)
             if not line.host:
@@ -102,7 +117,21 @@ class Fleet:
     def on(self, name: str, command: str, seconds: float = 120.0) -> str:
         return self.host(name).ssh(self.control.key, command, seconds)
 
+    def as_user(self, name: str, command: str) -> str:
+        return self.host(name).ssh(self.control.key, command, user=LOGIN)
+
     # --- inspecting hosts ---
+
+    def started(self, name: str) -> str:
+        """Return a value that changes whenever the agent restarts."""
+        unit = "systemctl show --property ExecMainStartTimestampMonotonic --value spore.service"
+        return self.on(name, unit if self.host(name).systemd else "cat /var/lib/spore/spot.pid").strip()
+
+    def account(self, name: str) -> str:
+        """Return the user as which the agent runs."""
+        unit = "systemctl show --property MainPID --value spore.service"
+        pid = int(self.on(name, unit if self.host(name).systemd else "cat /var/lib/spore/spot.pid"))
+        return self.on(name, f"stat --format %U /proc/{pid}").strip()
 
     def release(self, name: str) -> str:
         """Return the release that a host's agent reports."""
@@ -113,8 +142,9 @@ class Fleet:
         return answer
 
     def sees_all_hosts(self, name: str) -> bool:
-        """Return whether an agent sees exactly as many members as there are hosts, all alive."""
-        return bool(self.status(name)["members"] == {"alive": len(self.hosts), "suspect": 0, "down": 0})
+        """Return whether an agent sees all hosts alive, and no other members than the disconnected spares."""
+        absent = [host for host in self.spare if not host.is_connected]
+        return bool(self.status(name)["members"] == {"alive": len(self.hosts), "suspect": 0, "down": len(absent)})
 
     def files(self, name: str) -> Path:
         """Return the path of a host's root directory, as seen from outside the host."""
@@ -133,15 +163,22 @@ class Fleet:
                 raise AssertionError(f"not within {seconds:.0f} s: {what}")
             time.sleep(0.5)
 
+    def until_none(self, find_faults: Callable[[], list[str]], seconds: float, pause_seconds: float = 1.0) -> None:
+        """Poll until there are no faults. Unlike `until`, this tolerates no failed command."""
+        deadline = time.monotonic() + seconds
+        while faults := find_faults():
+            assert time.monotonic() < deadline, f"after {seconds:.0f} s: {faults}"
+            time.sleep(pause_seconds)
+
     def journals(self) -> str:
         """Return the tail of each agent's log, for printing when a step fails."""
         tails = []
-        for host in self.hosts:
+        for host in (*self.hosts, *self.spare):
             command = (
                 "journalctl --no-pager -n 25 -u spore.service" if host.systemd else "tail -n 25 /var/lib/spore/spot.log"
             )
             try:
-                tails.append(f"--- {host.name}\n{self.on(host.name, command)}")
+                tails.append(f"--- {host.name}\n{self.on(host.name, command, 10.0)}")
             except (HostFailedError, subprocess.TimeoutExpired) as error:
                 tails.append(f"--- {host.name}: {error}")
         return "\n".join(tails)

@@ -20,6 +20,15 @@ PREFIX_BITS = 24
 BOOT_SECONDS = 60.0  # sshd responds after one second on an idle machine
 BACKUP_HOST = "10.0.0.6 backup.example.com"  # the backup host, which is not in the cluster
 INNER = Path(__file__).with_name("inner.sh")
+LOGIN = "ubuntu"  # as on a cloud image, it has sudo and a private home directory
+CREATE_LOGIN = f"""set -e
+useradd --create-home --shell /bin/bash --password '*' {LOGIN}
+cp -r ~/.ssh ~{LOGIN}/
+chown -R {LOGIN}: ~{LOGIN}/.ssh
+chmod 750 ~{LOGIN}
+echo '{LOGIN} ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/{LOGIN}
+"""
+METADATA_URL = "http://127.0.0.1:9"  # a closed port of the test host, instead of a provider's metadata service
 
 
 class HostFailedError(Exception):
@@ -55,6 +64,7 @@ class TestHost:
     work: Path
     base: Path
     systemd: bool = True  # otherwise only sshd runs, as in a rented container
+    is_connected: bool = True
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
 
     @property
@@ -69,6 +79,11 @@ class TestHost:
     def root(self) -> Path:
         """The host's root file system, as seen from outside."""
         return self.folder / "root"
+
+    @property
+    def home(self) -> Path:
+        """The login user's home directory, as seen from outside."""
+        return self.root / "home" / LOGIN
 
     def up(self, login: Path) -> None:
         """Start the host without waiting (see `wait_until_up`). The key `login` may log in as root."""
@@ -110,6 +125,7 @@ class TestHost:
         layers = f"lowerdir={self.base},upperdir={self.folder / 'upper'},workdir={self.folder / 'work'}"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(self.root))
         (self.root / "etc/hostname").write_text(f"{self.name}\n")
+        (self.root / "etc/environment").write_text(f"SPORE_METADATA_URL={METADATA_URL}\n")
         (self.root / "etc/machine-id").write_text("")
         (self.root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n{BACKUP_HOST}\n")
         (self.root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
@@ -130,12 +146,22 @@ class TestHost:
                     raise HostFailedError(f"{self.name} did not start: {error}\n{console}") from None
                 time.sleep(0.2)
 
-    def ssh(self, login: Path, command: str, seconds: float = 120.0, stdin: str | None = None) -> str:
-        """Run a shell command on the host as root and return its standard output."""
-        return run(
-            "ssh", "-i", str(login), *ssh_options(self.work), f"root@{self.address}", command,
-            seconds=seconds, input=stdin,
-        )  # fmt: skip
+    def ssh(self, login: Path, command: str, seconds: float = 120.0, user: str = "root") -> str:
+        """Run a shell command on the host and return its standard output."""
+        return run(*self._ssh_words(login, user), command, seconds=seconds, stdin=subprocess.DEVNULL)
+
+    def spawn(self, login: Path, command: str, user: str) -> subprocess.Popen[bytes]:
+        """Start a shell command on the host. Its standard input stays open."""
+        return subprocess.Popen([*self._ssh_words(login, user), command], stdin=subprocess.PIPE)
+
+    def _ssh_words(self, login: Path, user: str) -> list[str]:
+        return ["ssh", "-i", str(login), *ssh_options(self.work), f"{user}@{self.address}"]
+
+    def set_connected(self, is_connected: bool) -> None:
+        """Attach the host to the network or detach it. Its processes keep running."""
+        attachment = ("master", BRIDGE) if is_connected else ("nomaster",)
+        run("ip", "link", "set", f"v{self.number}", *attachment)
+        self.is_connected = is_connected
 
     def cut_off(self) -> None:
         """Kill all of the host's processes, as in a permanent power loss."""
@@ -152,9 +178,10 @@ def ssh_options(work: Path) -> list[str]:
 
 
 def start(hosts: list[TestHost], login: Path) -> None:
-    """Start all hosts and wait for them. The key `login` may log in as root."""
+    """Start all hosts and wait for them. The key `login` may log in as root and as the login user."""
     open_network()
     for host in hosts:
         host.up(login)
     for host in hosts:
         host.wait_until_up(login)
+        host.ssh(login, CREATE_LOGIN)

@@ -35,5 +35,11 @@ def sections() -> dict[str, list[Line]]:
 
 def hosts_file() -> str:
     """Return the example hosts file."""
-    (block,) = re.findall(r"^```yaml\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    return str(block)
+    blocks = re.findall(r"^```yaml\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    return str(blocks[0])
+
+
+def script(heading: str) -> str:
+    """Return the first `sh` block after a heading."""
+    _, text = PAGE.read_text().split(f"# {heading}\n")
+    return str(re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)[0])

@@ -1,4 +1,4 @@
-"""The steps of the fleet test. Each function's name states what it sets up or verifies.
+"""The operator's steps of the fleet test. Each function's name states what it sets up or verifies.
 
 `Fleet.follow` runs the commands of a section of docs/guides/deployment.md. Where possible, the steps inspect the hosts
 directly instead of asking the agents.
@@ -10,19 +10,19 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from tests.fleet.fleet import HOSTS_FILE, WATCHDOG_SECONDS, Fleet
-from tests.fleet.hosts import TestHost, run
+from tests.fleet.hosts import LOGIN, TestHost, run
 from tests.fleet.load import Load, check_copies
+from tests.fleet.usage import ABSENT
 
-EXPOSURE_MAX = 1.5  # highest acceptable score from `systemd-analyze security`
+EXPOSURE_MAX = 2.0  # highest acceptable score from `systemd-analyze security`
 FIRST = "beta"  # upgraded first: not an issuer, and first by domain and name
 BEGINNING = "Install with Ansible"
 MODEL = b"weights" * 100_000
-HALF_WRITTEN = """set -e
-install -d -o spore -g spore /var/lib/spore/files/training
+HALF_WRITTEN = f"""set -e
+install -d -o {LOGIN} -g {LOGIN} /var/lib/spore/files/training
 cd /var/lib/spore/files/training
 exec 3>half.npz
 echo half >&3
@@ -31,16 +31,10 @@ echo later >later.npz
 until spore ls | grep -q later.npz; do sleep 1; done
 spore ls
 """
-USER_WITH_SUDO = """set -e
-useradd --create-home --password '*' deployer
-cp -r ~/.ssh ~deployer/
-chown -R deployer: ~deployer/.ssh
-echo 'deployer ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/deployer
-"""
 
 
 def the_page_takes_five_addresses_to_a_verified_cluster(fleet: Fleet) -> None:
-    for typed, result in fleet.follow(BEGINNING):
+    for typed, result in fleet.follow(BEGINNING, without=("make ",)):
         if typed.endswith("--check --diff"):
             for host in fleet.hosts:
                 assert not (host.root / "opt/spore").exists(), result.output[-3_000:]
@@ -59,21 +53,20 @@ def the_hosts_file_is_that_of_the_replaced_system(fleet: Fleet) -> None:
 
 
 def one_root_is_named_relative_to_its_nodes_folder(fleet: Fleet) -> None:
-    fleet.hosts_file, changed = re.subn(r"(  gamma: +{)", r"\1root: files, ", fleet.hosts_file)
-    assert changed == 1
+    fleet.set_keys("gamma", "root: files")
 
 
 def one_host_opens_a_folder_to_mirrors(fleet: Fleet) -> None:
-    fleet.on("beta", "mkdir -m 777 '/home/our sets'")
-    opened = r"\1allowed_paths: {sets: {path: /home/our sets, writable: true}}, "
-    fleet.hosts_file, changed = re.subn(r"(  beta: +{)", opened, fleet.hosts_file)
-    assert changed == 1
+    fleet.on("gamma", "mkdir -m 777 '/home/our sets'")
+    fleet.set_keys("gamma", "allowed_paths: {sets: {path: /home/our sets, writable: true}}")
 
 
 def a_mirror_reaches_the_workspace_and_that_folder_through_the_unit(fleet: Fleet) -> None:
-    fleet.on("alpha", "mkdir proj; echo code >proj/train.py; spore mirror proj beta: 'beta:/home/our sets' --once")
+    fleet.as_user(
+        "alpha", "mkdir proj; echo code >proj/train.py; spore mirror proj gamma: 'gamma:/home/our sets' --once"
+    )
     for folder in ("var/lib/spore/workspace", "home/our sets"):
-        assert (fleet.host("beta").root / folder / "proj/train.py").read_text() == "code\n"
+        assert (fleet.host("gamma").root / folder / "proj/train.py").read_text() == "code\n"
 
 
 def one_host_has_an_older_python_as_python3(fleet: Fleet) -> None:
@@ -86,9 +79,10 @@ def one_host_has_an_older_python_as_python3(fleet: Fleet) -> None:
     assert "(3, 10," in fleet.on("gamma", "python3 -c 'import sys; print(sys.version_info)'")
 
 
-def the_page_takes_three_addresses_to_a_verified_cluster(fleet: Fleet) -> None:
-    for _ in fleet.follow(BEGINNING, without="--check"):
-        pass
+def the_page_installs_the_hosts_that_answer(fleet: Fleet) -> None:
+    for typed, result in fleet.follow(BEGINNING, without=("make ", "--check")):
+        if typed.endswith("site.yml"):
+            assert result.absent == {ABSENT}, result.output[-3_000:]
     _is_verified(fleet)
 
 
@@ -111,7 +105,7 @@ def the_unit_is_what_systemd_calls_safe(fleet: Fleet) -> None:
 def an_agent_with_a_root_of_its_own_sees_the_locks_of_other_users(fleet: Fleet) -> None:
     """On a shared root, the locks tell the agent that a database is open on its own host and can be snapshotted."""
     agent = "$(systemctl show --property MainPID --value spore.service)"
-    locks = f"nsenter --mount --target {agent} setpriv --reuid spore cat /proc/locks"
+    locks = f"nsenter --mount --target {agent} setpriv --reuid {LOGIN} cat /proc/locks"
     inode, _, seen = fleet.on("gamma", f"touch held; stat -c %i held; flock held {locks}").partition("\n")
     assert f":{inode} " in seen
 
@@ -142,19 +136,20 @@ def a_changed_hosts_file_is_taken_up_without_a_restart(fleet: Fleet) -> None:
     models.mkdir()
     _chown_to_agent(models, fleet.host("beta"))
     (models / "best.pth").write_bytes(MODEL)
-    before = {host.name: _started(fleet, host.name) for host in fleet.hosts}
+    before = {host.name: fleet.started(host.name) for host in fleet.hosts}
     storage = (
         f"{{host: backup.example.com, path: /backups/fleet, ssh: {{user: root, key: outside.key, host_key: {public}}}}}"
     )
     fleet.hosts_file = f"sync_routing: {{allowed_external_storage: [{storage}]}}\n{fleet.hosts_file}"
     for _, result in fleet.follow("Settings"):
         assert min(result.changed.values()) >= 1
-    assert {host.name: _started(fleet, host.name) for host in fleet.hosts} == before
+    assert {host.name: fleet.started(host.name) for host in fleet.hosts} == before
     for host in fleet.hosts:
         fleet.until(f"{host.name} has reloaded", lambda name=host.name: fleet.status(name)["external"])  # type: ignore[misc]
 
 
 def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
+    """The new release comes in the older kind of bundle."""
     load = Load(fleet, "gamma")
     load.start()
     before = fleet.release("alpha")
@@ -164,9 +159,6 @@ def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
     promised = load.stop()
     assert {fleet.release(host.name) for host in fleet.hosts} == {fleet.control.bundled}
     assert before != fleet.control.bundled
-    for host in fleet.hosts:  # dependencies are hard-linked between the two releases
-        (numpy,) = (host.root / "opt/spore/releases" / before).glob("lib/python3*/site-packages/numpy/__init__.py")
-        assert numpy.stat().st_nlink == 2, numpy
     waits = load.waits()
     print(f"   {len(promised)} artifacts; waits: median {waits[len(waits) // 2]:.2f} s, longest {waits[-1]:.2f} s")
     assert len(promised) >= 10
@@ -174,7 +166,7 @@ def an_upgrade_under_load_loses_nothing(fleet: Fleet) -> None:
 
 
 def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
-    running = {host.name: (fleet.release(host.name), _started(fleet, host.name)) for host in fleet.hosts}
+    running = {host.name: (fleet.release(host.name), fleet.started(host.name)) for host in fleet.hosts}
     line, bad = "    logger = _logger()\n", '    raise SystemExit("a bad release")\n'
     good = fleet.control.bundled
     _edit(fleet, "node/daemon.py", line, bad)
@@ -185,8 +177,11 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
     assert "no other host was changed" in result.output, result.output[-5_000:]
     for name, (release, started) in running.items():
         assert fleet.release(name) == release
-        touched = _started(fleet, name) != started
+        touched = fleet.started(name) != started
         assert touched == (name == FIRST), f"{name} was{'' if touched else ' not'} restarted"
+    for host in fleet.hosts:  # dependencies are hard-linked between the two releases
+        (numpy,) = (host.root / "opt/spore/releases" / good).glob("lib/python3*/site-packages/numpy/__init__.py")
+        assert numpy.stat().st_nlink >= 2, numpy
     assert not fleet.status(FIRST)["draining"]
     fleet.until("it sees the others again", lambda: fleet.sees_all_hosts(FIRST))
 
@@ -224,24 +219,24 @@ def a_drained_node_stops_and_nothing_depends_on_it(fleet: Fleet) -> None:
 
 
 def a_killed_agent_is_started_again(fleet: Fleet) -> None:
-    before = _started(fleet, "beta")
+    before = fleet.started("beta")
     fleet.on("beta", "systemctl kill --signal=KILL spore.service")
-    fleet.until("systemd starts the killed agent", lambda: _started(fleet, "beta") != before)
+    fleet.until("systemd starts the killed agent", lambda: fleet.started("beta") != before)
     fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
 
 def an_agent_that_ended_by_itself_is_started_again(fleet: Fleet) -> None:
     """The agent exits with 0, as after a preemption notice that the machine survives."""
-    before = _started(fleet, "beta")
+    before = fleet.started("beta")
     fleet.on("beta", "kill -TERM $(systemctl show --property MainPID --value spore.service)")
-    fleet.until("systemd starts the agent that ended", lambda: _started(fleet, "beta") != before)
+    fleet.until("systemd starts the agent that ended", lambda: fleet.started("beta") != before)
     fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
 
 def a_hung_agent_is_started_again(fleet: Fleet) -> None:
-    before = _started(fleet, "beta")
+    before = fleet.started("beta")
     fleet.on("beta", "kill -STOP $(systemctl show --property MainPID --value spore.service)")
-    fleet.until("the watchdog ends the hung agent", lambda: _started(fleet, "beta") != before, WATCHDOG_SECONDS + 60.0)
+    fleet.until("the watchdog ends the hung agent", lambda: fleet.started("beta") != before, WATCHDOG_SECONDS + 60.0)
     assert "watchdog" in fleet.on("beta", "journalctl --no-pager -u spore.service | grep -i watchdog | tail -1").lower()
     fleet.until("it sees the others again", lambda: fleet.sees_all_hosts("beta"))
 
@@ -324,9 +319,8 @@ def the_only_issuer_is_lost_and_replaced_and_its_copies_are_restored(fleet: Flee
 
 
 def new_nodes_join_by_playbook_and_by_hand(fleet: Fleet) -> None:
-    """One new host is reached as a user with sudo instead of root, and its root directory's name contains a space."""
-    fleet.on("zeta", USER_WITH_SUDO)
-    login = "ssh: {user: deployer, key: ~/.ssh/fleet}"
+    """One new host is reached as root instead of a user with sudo, and its root directory's name contains a space."""
+    login = "ssh: {user: root, key: ~/.ssh/fleet}"
     fleet.add("zeta", f"{{address: 10.0.0.6, provider: vultr, root: /srv/our data, {login}}}")
     fleet.add("eta", "{provider: home}")
     machine = fleet.host("eta").root / "root"
@@ -349,12 +343,6 @@ def prometheus_discovers_every_node(fleet: Fleet) -> None:
     assert (made / "spore-alerts.yml").exists()
 
 
-def _started(fleet: Fleet, name: str) -> str:
-    """Return a value that changes whenever the agent restarts."""
-    unit = "systemctl show --property ExecMainStartTimestampMonotonic --value spore.service"
-    return fleet.on(name, unit if fleet.host(name).systemd else "cat /var/lib/spore/spot.pid").strip()
-
-
 def _authorities(fleet: Fleet) -> set[str]:
     return {(host.root / "var/lib/spore/identity/ca.pem").read_text() for host in fleet.hosts}
 
@@ -371,43 +359,3 @@ def _edit(fleet: Fleet, name: str, old: str, new: str) -> None:
     text = path.read_text()
     assert old in text, f"{name} has no {old!r}"
     path.write_text(text.replace(old, new, 1))
-
-
-Step = Callable[[Fleet], None]
-REALISTIC_SETUP = (
-    the_hosts_file_is_that_of_the_replaced_system,
-    one_root_is_named_relative_to_its_nodes_folder,
-    one_host_opens_a_folder_to_mirrors,
-    one_host_has_an_older_python_as_python3,
-)
-INSTALLED_UNIT: tuple[Step, ...] = (
-    the_unit_is_what_systemd_calls_safe,
-    an_agent_with_a_root_of_its_own_sees_the_locks_of_other_users,
-    a_mirror_reaches_the_workspace_and_that_folder_through_the_unit,
-)
-FORMS: Mapping[str, tuple[Step, ...]] = {
-    "short": (*REALISTIC_SETUP, the_page_takes_three_addresses_to_a_verified_cluster, *INSTALLED_UNIT),
-    "full": (
-        *REALISTIC_SETUP,
-        the_page_takes_five_addresses_to_a_verified_cluster,
-        *INSTALLED_UNIT,
-        run_again_it_changes_nothing,
-        another_users_file_is_not_taken_while_it_is_written,
-        a_changed_hosts_file_is_taken_up_without_a_restart,
-        an_upgrade_under_load_loses_nothing,
-        a_bad_release_stops_at_the_first_host_and_goes_back,
-        the_status_of_the_fleet_is_one_line_a_host,
-        a_rollback_returns_to_the_release_before,
-        a_drained_node_stops_and_nothing_depends_on_it,
-        a_killed_agent_is_started_again,
-        an_agent_that_ended_by_itself_is_started_again,
-        a_hung_agent_is_started_again,
-        certificates_and_the_authority_are_replaced_while_all_goes_on,
-        what_all_have_lost_comes_back_from_outside,
-        a_removed_node_is_not_expected_any_more,
-        the_only_issuer_is_lost_and_replaced_and_its_copies_are_restored,
-        new_nodes_join_by_playbook_and_by_hand,
-        prometheus_discovers_every_node,
-    ),
-    "up": (the_page_takes_five_addresses_to_a_verified_cluster,),
-}

@@ -51,6 +51,7 @@ def all_checks(test_files: Iterable[str]) -> list[Check]:
     return [
         Check("conda", CONDA),
         Check("rollout", ".venv/bin/python -m tests.fleet full"),
+        Check("rollout-upgrade", ".venv/bin/python -m tests.fleet upgrade"),
         *(Check(file.removeprefix("tests/"), f"{TESTS} {file}") for file in test_files),
         *(
             Check(f"mutants/{name}", f".venv/bin/python tests/mutants/run.py --workers 1 --of {name}")
