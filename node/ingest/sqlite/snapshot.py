@@ -41,6 +41,7 @@ BUSY_SECONDS = 10.0  # without progress; twice the default busy timeout of write
 OUTPACED_SECONDS_MAX = 60.0  # after this long without a lock-free copy, blocking the writer beats risking its data
 RESTARTS_MAX = 3  # each rereads the file, and a writer that has not paused by then is unlikely to pause soon
 STEP_WAIT_SECONDS = 0.05  # how long SQLite waits for a lock before `stop` is checked
+INSPECTION_SECONDS_MAX = 1.0  # a scan reserves a file only to read its header
 RACE_RETRIES_MAX = 5  # an error that repeats this often is real, and not a race with a writer
 QUIET_TRIES = 3  # a database that is opened and closed this often is treated as in use
 TICK_NS = 20_000_000  # file timestamps advance every 1 to 10 ms, so two writes in one tick look the same
@@ -160,7 +161,7 @@ def snapshot_database(
     begun_seconds = time.monotonic()
     source = Path(os.path.realpath(source))
     try:
-        with _only_copy_of(source):
+        with _only_copy_of(source, min(busy_seconds, INSPECTION_SECONDS_MAX)):
             copy = _Copy(source, destination, pages_per_step, busy_seconds, stop, immutable)
             state, change_counter = copy.run()
     except OSError as error:
@@ -460,12 +461,20 @@ def close_between_copies(fd: int, status: os.stat_result) -> None:
 
 
 @contextmanager
-def _only_copy_of(source: Path) -> Iterator[None]:
-    """Allow one copy of a source at a time in this process, under whichever path. A second would drop its locks."""
-    with try_exclusive_use(os.stat(source)) as is_free:
-        if not is_free:
+def _only_copy_of(source: Path, wait_seconds: float) -> Iterator[None]:
+    """Allow one copy of a source at a time in this process, under whichever path. A second would drop its locks.
+
+    A safety check starts a scan and a snapshot together, so the snapshot waits for the scan's reservation to end.
+    """
+    deadline = time.monotonic() + wait_seconds
+    while True:
+        with try_exclusive_use(os.stat(source)) as is_free:
+            if is_free:
+                yield
+                return
+        if time.monotonic() >= deadline:
             raise SourceBusyError(f"{source} is being copied already; wait for that snapshot")
-        yield
+        time.sleep(STEP_WAIT_SECONDS)
 
 
 def _read_header(source: Path) -> bytes:

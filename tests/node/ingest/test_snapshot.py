@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -22,6 +22,7 @@ from node.ingest.sqlite.snapshot import (
     SourceDamagedError,
     quick_check,
     snapshot_database,
+    try_exclusive_use,
 )
 from tests.support.databases import folder_state, games_in, writing
 from tests.support.paths import ROOT
@@ -302,7 +303,7 @@ def test_concurrent_copies_of_one_source_are_refused_under_any_path(
 
     def meanwhile() -> bool:
         with pytest.raises(SourceBusyError) as refusal:
-            snapshot_database(alias, tmp_path / "staging" / "second.db")
+            snapshot_database(alias, tmp_path / "staging" / "second.db", busy_seconds=0)
         refusals.append(str(refusal.value))
         return False
 
@@ -314,6 +315,17 @@ def test_concurrent_copies_of_one_source_are_refused_under_any_path(
         assert writer.tell("play") == "done"
     assert games_in(destination) == 2000
     snapshot_database(alias, tmp_path / "staging" / "second.db")
+
+
+def test_a_snapshot_waits_for_a_scan_that_inspects_the_database(
+    source: Path, destination: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with writing(source, "delete") as writer, ExitStack() as scan:
+        writer.tell("fill")
+        assert scan.enter_context(try_exclusive_use(source.stat()))
+        monkeypatch.setattr(time, "sleep", lambda seconds: scan.close())
+        snapshot_database(source, destination)
+    assert games_in(destination) == 2000
 
 
 def test_an_existing_destination_is_never_overwritten(source: Path, destination: Path) -> None:
