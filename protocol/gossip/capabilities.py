@@ -89,9 +89,14 @@ class Capabilities:
         return node if record.name in (folders_name(node), older_name(node)) else ""
 
     def lacking(self, feature: str) -> list[NodeId]:
-        """Return the other members that are not known to have a feature: listed hosts, and nodes that are around."""
+        """Return the other members that are not known to have a feature: listed hosts, and nodes that are around.
+
+        Streams do not wait for a host that has never run: if it starts with an older release, it gets no parts.
+        """
         members, listed = self.members, self.ctx.fleet.hosts
         nodes = {*listed, *filter(members.is_around, members.peers)} - {self.ctx.node, *members.removed}
+        if feature == STREAMS:
+            nodes = {node for node in nodes if not members.has_never_run(node)}
         return sorted(node for node in nodes if feature not in (self.features_of(node) or self._stated.get(node, ())))
 
     def met(self, node: NodeId, folders: bool) -> str:

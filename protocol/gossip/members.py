@@ -100,6 +100,7 @@ class Membership:
         self._agreed: bool | None = None  # whether all live nodes have the same config hash
         self._audited_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
         self._first_dials_by_ms = 0
+        self._rows_known_by_ms = 0  # only a new node has to wait for the rows of the other members
         self._trouble_since_ms = 0  # since when our store has been failing; 0 while it works
 
     # --- our own row ---
@@ -112,6 +113,7 @@ class Membership:
             self._know(member.node, member.address)
             self._take(member, enrol=False)  # the rings are built once, below
             self._update_liveness(member.node)
+        self._rows_known_by_ms = 0 if self._rows else self._first_dials_by_ms
         said = self.ctx.catalog.member(self.ctx.node)
         if said is not None:  # from an earlier run; unchanged fields are not advertised again
             self._advertised = said
@@ -339,6 +341,10 @@ class Membership:
     def is_around(self, node: NodeId) -> bool:
         """Whether a node is alive or has been down for less than the repair grace period."""
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
+
+    def has_never_run(self, node: NodeId) -> bool:
+        """Whether a listed host has no member row, although this node has had time to receive its peers' rows."""
+        return node not in self._rows and bool(self._rows) and self.ctx.now_ms >= self._rows_known_by_ms
 
     def holders(self) -> Iterator[NodeId]:
         """Yield the members that can store copies, whether or not they are up. A member may appear twice.

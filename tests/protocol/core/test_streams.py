@@ -23,7 +23,7 @@ from protocol.composites import (
     retirement_name,
 )
 from protocol.fleet import ExternalStorage, Host, Routing
-from protocol.gossip.capabilities import STREAMS, folders_name
+from protocol.gossip.capabilities import GUESTS, STREAMS, folders_name
 from protocol.holds import hold_of
 from protocol.names import held_path
 from protocol.replication.retention import TOMBSTONE_MS
@@ -640,6 +640,16 @@ def test_after_a_deletion_the_writer_starts_a_new_epoch():
     after = alpha.save(102, 2)
     assert position_of(after.name).epoch != position_of(before.name).epoch
     assert alpha.view.snapshots(STREAM) == [after]
+
+
+def test_streams_wait_for_an_older_member_that_is_down_but_not_for_a_listed_host_that_has_never_run():
+    alpha = Bench().boot().connect("gamma")  # its hello lists no features
+    assert "beta" in alpha.core.capabilities.lacking(STREAMS)  # its row may still arrive
+    alpha.loses("gamma")
+    for _ in range(30):
+        alpha.tick()
+    assert alpha.core.capabilities.lacking(STREAMS) == ["gamma"]
+    assert "beta" in alpha.core.capabilities.lacking(GUESTS)
 
 
 def test_a_member_lacks_a_feature_until_it_declares_it_and_again_after_a_downgrade():
