@@ -181,10 +181,6 @@ def test_an_operators_playbook_gives_the_login_user_private_agents(machine: Mach
     assert machine.status("third", user="trainer")["members"]["alive"] == 3
     assert machine.shell("cat /etc/passwd /etc/group") == accounts
 
-    machine.write("hosts.yaml", HOSTS + "# edited\n")
-    machine.play("spore.fleet.site --tags configure", absent="rental,alpha", code=UNREACHABLE)
-    machine.shell("grep edited third/distributed_hosts.yaml")
-
 
 @pytest.mark.root
 @pytest.mark.soak
@@ -221,6 +217,9 @@ def test_a_later_run_catches_up_a_host_that_missed_an_upgrade_or_a_rollback(mach
 @pytest.mark.soak
 def test_maintenance_stops_only_for_the_hosts_that_it_needs(machine: Machine) -> None:
     machine.play("spore.fleet.site")
+    machine.write("hosts.yaml", HOSTS + "# edited\n")
+    machine.play("spore.fleet.site --tags configure", absent="rental,alpha", code=UNREACHABLE)
+    machine.shell("grep edited third/distributed_hosts.yaml")
     machine.play("spore.fleet.status")
     assert "may be stopped" not in machine.play("spore.fleet.drain --limit rental", code=UNREACHABLE)
     machine.play("spore.fleet.remove -e node=rental", code=2, refusal="cannot be drained")

@@ -16,13 +16,13 @@
   ansible.builtin.set_fact:
     spore_agent_issuer: >-
       {{ (spore_agent_holders | select('in', spore_issuers) | list + spore_agent_holders
-          + spore_issuers | select('in', ansible_play_batch) | list) | first | default('') }}
+          + spore_issuers | select('in', ansible_play_batch) | list) | first | default(spore_issuer) }}
     spore_agent_somebody_joins: "{{ spore_agent_join_anew | bool or spore_agent_newcomers | length > 0 }}"
 
 # An issuer that does not answer may have a cluster, even if no other host belongs to it.
 - name: Check that an issuer can admit the new hosts
   ansible.builtin.assert:
-    that: spore_agent_holders | length > 0 or (spore_agent_silent_issuers == [] and spore_agent_issuer != '')
+    that: spore_agent_holders | length > 0 or (spore_agent_silent_issuers == [] and spore_agent_issuer in ansible_play_batch)
     fail_msg: >-
       {{ (spore_agent_newcomers or ansible_play_batch) | join(', ') }} cannot join, because no issuer with the CA key
       answers. Run again with {{ (spore_agent_silent_issuers or spore_issuers) | join(' or ') }}, or leave the new hosts
