@@ -132,7 +132,7 @@ def resolve(account):
         "switches": account.switches,
         "owner": owner,
         "launcher": launcher,
-        "changed_logins": [each.pw_name for each in changed],
+        "damaged_logins": [each.pw_name for each in changed],
     }
     print(json.dumps(resolved))
 

@@ -11,5 +11,5 @@
   ansible.builtin.debug:
     msg: >-
       WARNING: an earlier release of this role replaced the home directory, shell and group of
-      {{ spore_agent_account.changed_logins | join(', ') }}. See "Repairing a changed account" in the deployment guide.
-  when: spore_agent_account.changed_logins | length > 0
+      {{ spore_agent_account.damaged_logins | join(', ') }}. See "Repairing a changed account" in the deployment guide.
+  when: spore_agent_account.damaged_logins | length > 0
