@@ -16,7 +16,7 @@
     - name: Preflight
       ansible.builtin.include_role:
         name: spore_agent
-        tasks_from: preflight
+        tasks_from: check_host
 
     # Installs next to the running release without switching to it.
     - name: Unpack the release

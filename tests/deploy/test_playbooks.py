@@ -186,10 +186,12 @@ def test_an_operators_playbook_gives_the_login_user_private_agents(machine: Mach
 @pytest.mark.soak
 def test_an_installation_keeps_its_account_until_it_is_switched(machine: Machine) -> None:
     site = "spore.fleet.site --limit alpha,second"
-    machine.play(f"{site} -e spore_agent_user=spore")
+    machine.write("released.yml", run("git", "show", "4bfd2900:deploy/ansible/site.yml", cwd=ROOT))
+    machine.shell(f"ln -s {ROOT}/roles roles")
+    machine.play("released.yml --limit alpha,second -e spore_agent_user=spore")
     machine.shell("usermod -aG spore neighbour")
     machine.shell("mkdir alpha/files/games", user="neighbour")
-    machine.play(site)
+    machine.play(f"{site} --tags configure")
     assert machine.shell("stat -c %U alpha/agent.sock") == "spore\n"
     key = machine.shell("cat second/identity/node.key")
     output = machine.play(f"{site} --tags configure -e spore_agent_user=trainer")
@@ -197,8 +199,9 @@ def test_an_installation_keeps_its_account_until_it_is_switched(machine: Machine
     assert machine.shell("find alpha second ! -user trainer") == "alpha/files/games\n"
     assert machine.shell("cat second/identity/node.key") == key
     machine.shell("test -w second/agent.sock", code=1, user="neighbour")
-    machine.play(site)
     assert machine.status("second", user="trainer")["healthy"]
+    machine.shell("mv alpha/identity lost")
+    machine.play("spore.fleet.site --limit alpha", code=2, refusal="second belongs to a cluster")
 
 
 @pytest.mark.root

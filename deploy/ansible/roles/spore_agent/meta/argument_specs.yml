@@ -91,7 +91,9 @@ argument_specs:
       spore_agent_drain_seconds:
         type: int
         description: How long a node may take to replicate its artifacts before it is stopped.
-  # Installs and upgrades both begin with the preflight, so their options are validated once, here.
+  check_host:
+    short_description: Checks a host before an upgrade
+    options: *options
   preflight:
     short_description: Checks a host's prerequisites before anything is installed
     options: *options

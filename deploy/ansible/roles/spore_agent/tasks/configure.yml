@@ -1,79 +1,14 @@
 ---
-- name: Create the data directory
-  ansible.builtin.file:
-    path: "{{ spore_agent_dir }}"
-    state: directory
-    owner: "{{ spore_agent_user }}"
-    group: "{{ spore_agent_group }}"
-    mode: "{{ '0750' if spore_agent_account.shared else '0700' }}"
-  when: spore_agent_account.manages_directory
+- name: Refuse to configure another account than the installed one
+  ansible.builtin.fail:
+    msg: "{{ inventory_hostname }}: to switch the agent's account, run site.yml or the whole role"
+  when: spore_agent_account.switches and not ansible_check_mode
 
-- name: Create the root directory for users' files
-  ansible.builtin.file:
-    path: "{{ spore_agent_root }}"
-    state: directory
-    owner: "{{ spore_agent_user }}"
-    group: "{{ spore_agent_group }}"
-    mode: "{{ '0775' if spore_agent_account.shared else '0700' }}"
-  when: not spore_agent_found.root
+- name: Create a missing account
+  ansible.builtin.import_tasks: create_account.yml
 
-# Earlier releases left the default root to the agent, which created it with mode 755. A symlink is not followed.
-- name: Let the group create directories in the default root
-  ansible.builtin.command:
-    argv: [find, "{{ spore_agent_root }}", -maxdepth, "0", -group, "{{ spore_agent_group }}", -perm, "755", -print, -exec, chmod, g+w, "{}", +]
-  register: spore_agent_opened
-  changed_when: spore_agent_opened.stdout != ''
-  when: spore_root == '' and spore_agent_account.shared and spore_agent_account.is_service
+- name: Write the settings
+  ansible.builtin.import_tasks: settings.yml
 
-- name: Install the hosts file
-  ansible.builtin.copy:
-    src: "{{ spore_hosts_path }}"
-    dest: "{{ spore_agent_dir }}/distributed_hosts.yaml"
-    owner: "{{ spore_agent_user }}"
-    group: "{{ spore_agent_group }}"
-    mode: "0644"
-    validate: "{{ spore_agent_prefix }}/current/bin/spore check %s"
-  notify: Reload the agent
-
-- name: Set up alerts
-  ansible.builtin.import_tasks: alerts.yml
-
-- name: Create the service's settings directory
-  ansible.builtin.file:
-    path: /etc/spore
-    state: directory
-    owner: root
-    group: root
-    mode: "0755"
-
-- name: Write the agent's environment
-  ansible.builtin.template:
-    src: environment.j2
-    dest: /etc/spore/environment
-    owner: root
-    group: "{{ spore_agent_group }}"
-    mode: "{{ '0640' if spore_agent_account.shared else '0600' }}"
-  notify: Restart the agent
-  no_log: true
-
-- name: Write and verify the systemd unit
-  ansible.builtin.template:
-    src: spore.service.j2
-    dest: /etc/systemd/system/spore.service
-    owner: root
-    group: root
-    mode: "0644"
-    validate: >-
-      /bin/sh -c 'd=$(mktemp -d) && cp %s "$d/spore.service" && systemd-analyze verify "$d/spore.service";
-      r=$?; rm -r "$d"; exit $r'
-  when: spore_agent_found.systemd
-  notify: Restart the agent
-
-- name: Configure log rotation
-  ansible.builtin.template:
-    src: logrotate.j2
-    dest: /etc/logrotate.d/spore
-    owner: root
-    group: root
-    mode: "0644"
-  when: not spore_agent_found.systemd
+- name: Set up the node's identity
+  ansible.builtin.import_tasks: identity.yml

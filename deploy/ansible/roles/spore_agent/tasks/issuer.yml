@@ -31,11 +31,36 @@
   run_once: true
   when: spore_agent_somebody_joins
 
-- name: Refuse to create a second cluster
-  ansible.builtin.assert:
-    that: spore_agent_holders | length > 0 or spore_agent_silent_issuers | length > 0 or not spore_agent_found.identity
-    fail_msg: >-
-      {{ inventory_hostname }} belongs to a cluster, but no issuer has its CA key: put your backup of ca.key into
-      {{ spore_agent_dir }}/identity on {{ spore_issuer }}, or move {{ spore_agent_dir }} away on every host to create a new cluster
-    quiet: true
-  any_errors_fatal: true
+- name: Check that no cluster exists yet
+  when: spore_agent_holders == [] and spore_agent_silent_issuers == []
+  run_once: true
+  block:
+    - name: Look for members outside this run
+      ansible.builtin.stat:
+        path: "{{ spore_agent_other_paths.dir }}/identity/node.pem"
+      vars:
+        spore_agent_other: "{{ item }}"
+      delegate_to: "{{ item }}"
+      loop: "{{ spore_batches | flatten | difference(ansible_play_batch + spore_agent_absent) }}"
+      ignore_unreachable: true
+      failed_when: false # a host may have been left out because it is not ready for Ansible
+      register: spore_agent_outside
+
+    - name: Refuse to create a second cluster
+      ansible.builtin.assert:
+        that: spore_agent_enrolled == []
+        fail_msg: >-
+          {{ spore_agent_enrolled | first | default('') }} belongs to a cluster, but no issuer has its CA key: put your backup of ca.key into
+          {{ spore_agent_dir }}/identity on {{ spore_issuer }}, or move {{ spore_agent_dir }} away on every host to create a new cluster
+        quiet: true
+      vars:
+        spore_agent_enrolled: >-
+          {{ ansible_play_batch | difference(spore_agent_newcomers)
+             + spore_agent_outside.results | selectattr('stat', 'defined') | selectattr('stat.exists') | map(attribute='item') | list }}
+
+    - name: Warn that absent hosts could not be checked
+      ansible.builtin.debug:
+        msg: >-
+          Creating a new cluster without {{ spore_agent_absent | join(', ') }}. A host that belongs to an earlier
+          cluster must rejoin with -e spore_agent_join_anew=true.
+      when: spore_agent_absent | length > 0

@@ -6,7 +6,7 @@
       ansible.builtin.import_tasks: survey.yml
 
     - name: Preflight
-      ansible.builtin.import_tasks: preflight.yml
+      ansible.builtin.import_tasks: check_host.yml
 
     - name: Check the account
       ansible.builtin.import_tasks: check_account.yml

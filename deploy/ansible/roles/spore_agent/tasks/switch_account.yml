@@ -18,7 +18,7 @@
     spore_agent_found: "{{ spore_agent_found | combine({'running': false}) }}"
 
 - name: Configure the new account
-  ansible.builtin.import_tasks: configure.yml
+  ansible.builtin.import_tasks: settings.yml
 
 - name: Start the agent of the new account
   ansible.builtin.import_tasks: run.yml
