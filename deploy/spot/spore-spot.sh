@@ -15,8 +15,7 @@
 # Environment variables. The first run needs SPORE_TOKEN and, to install, SPORE_BUNDLE, SPORE_PACKAGE or SPORE_INDEX:
 #
 #   SPORE_TOKEN      from `spore token --guest --write GLOB --uses N` on an issuer, or `--ephemeral` on a trusted machine
-#   SPORE_USER       for root: the account that trains, and so runs the agent (the owner of an existing node, else the
-#                    user who called sudo if SPORE_DIR is not set, else root)
+#   SPORE_USER       for root: the account that trains, and so runs the agent (the owner of an existing node, else root)
 #   SPORE_DIR        the node's data directory, on a local disk (/var/lib/spore for root, else ~/.spore)
 #   SPORE_NODE       the node's name (from VAST_CONTAINERLABEL, RUNPOD_POD_ID, else the host's name)
 #   SPORE_PORT       the port the agent binds (7946)
@@ -42,8 +41,7 @@ fail() {
     exit 2
 }
 
-starting='' account='' sudo_user=''
-[ -n "${SPORE_DIR:-}" ] || sudo_user=${SUDO_USER:-}
+starting='' account=''
 # The second case is a user for whom root has set up the node.
 # shellcheck disable=SC3067 # dash, bash and busybox have -O
 if [ "$(id -u)" = 0 ] || { [ -O /var/lib/spore/spot.pid ] && [ -d /opt/spore ] && [ ! -d "${HOME:-}/.spore/identity" ]; }; then
@@ -71,13 +69,14 @@ LAUNCH_SECONDS=3       # `ready --wait` may overtake a `run &` on the line befor
 # --- the account ---
 
 # Sets `account` if root acts for another user. Only an agent of the user who trains can read private files.
+# SUDO_USER does not count, because a start-up script that uses sudo may also train as root.
 choose_account() {
     if [ -n "${SPORE_USER:-}" ]; then
         uid=$(id -u -- "$SPORE_USER" 2>/dev/null) || fail "SPORE_USER is $SPORE_USER, but there is no such account"
         case $(id -u) in 0 | "$uid") ;; *) fail "only root can run the agent as $SPORE_USER" ;; esac
     fi
     [ "$(id -u)" = 0 ] || return 0
-    owner=$(stat -c %U "$SPORE_DIR/identity" 2>/dev/null || stat -c %U "$PID_FILE" 2>/dev/null) || owner=$sudo_user
+    owner=$(stat -c %U "$SPORE_DIR/identity" 2>/dev/null || stat -c %U "$PID_FILE" 2>/dev/null) || owner=root
     owner=${SPORE_USER:-$owner}
     uid=$(id -u -- "$owner" 2>/dev/null) && [ "$uid" != 0 ] || return 0
     command -v setpriv >/dev/null || fail "running the agent as $owner needs setpriv; install util-linux"
@@ -432,7 +431,7 @@ running_pid() {
 
 # An existing directory keeps its permissions, and its owner unless it is an empty one of root's.
 make_folder() {
-    [ -d "$SPORE_DIR" ] || (umask 077 && become mkdir -p "$SPORE_DIR") 2>/dev/null ||
+    [ -d "$SPORE_DIR" ] || (become mkdir -p -m 700 "$SPORE_DIR") 2>/dev/null ||
         must "$SPORE_DIR cannot be created; set SPORE_DIR to another directory" install -d -m 700 "$SPORE_DIR"
     [ -n "$account" ] || return 0
     find "$SPORE_DIR" -maxdepth 0 -type d -user 0 -empty -exec chown -h "$account:" {} +
@@ -458,7 +457,7 @@ start() {
     fi
     prepare start
     if [ "$(id -u)" = 0 ] && [ -z "${SPORE_USER:-}" ]; then
-        say "the agent runs as root, and other users cannot use it; SPORE_USER names the account that trains"
+        say "the agent runs as root, and other users cannot use it; if another user trains, set SPORE_USER to that user"
     fi
     must "$LOG_FILE cannot be written" touch "$LOG_FILE"
     if [ "$(wc -c <"$LOG_FILE")" -gt "$LOG_BYTES_MAX" ]; then

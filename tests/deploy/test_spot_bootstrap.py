@@ -39,10 +39,10 @@ exec chroot "$1" /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ "$3" 
 """
 SET_UPS = {
     "root at boot": "cp /mnt/* /root; cd /root; (umask 077; SPORE_USER=ubuntu sh spore-spot.sh start)",
-    "sudo": "SUDO_USER=ubuntu $spot start",
     "the user": 'su ubuntu -c "$spot start"',
     "a changed account": """
-        $spot start; $spot ready --wait; $spot stop
+        SUDO_USER=ubuntu $spot start 2>&1 | grep 'runs as root.*set SPORE_USER'
+        $spot ready --wait; $spot stop
         SPORE_USER=ubuntu $spot start 2>&1 | grep 'chown -R ubuntu:'
         chown -R ubuntu: /var/lib/spore
         $spot start""",

@@ -278,6 +278,13 @@ def test_the_key_of_a_failed_join_does_not_count_as_an_identity(machine: Machine
     assert machine.read("token") == ["spore1-x"]
 
 
+def test_only_the_data_directory_is_private_and_not_its_new_parent(machine: Machine) -> None:
+    machine.env["SPORE_DIR"] = str(machine.directory / "spore")
+    machine.run()
+    assert (machine.directory / "spore").stat().st_mode & 0o777 == 0o700
+    assert machine.directory.stat().st_mode == machine.notes.stat().st_mode
+
+
 def test_an_unknown_account_is_refused(machine: Machine) -> None:
     done = machine.call("start", SPORE_USER="no-such-user")
     assert done.returncode == 2
