@@ -114,7 +114,7 @@ def _may(user: int, step: _Step) -> bool:
         return bool(status.st_mode >> 6 & step.needs)
     if _has_acl(step.path):
         return False
-    return bool(status.st_mode >> (3 if status.st_gid in _groups(user) else 0) & step.needs)
+    return bool(status.st_mode >> (3 if status.st_gid in groups_of(user) else 0) & step.needs)
 
 
 def _has_acl(path: PurePath) -> bool:
@@ -124,7 +124,7 @@ def _has_acl(path: PurePath) -> bool:
         return False
 
 
-def _groups(user: int) -> list[int]:
+def groups_of(user: int) -> list[int]:
     try:
         account = pwd.getpwuid(user)
     except KeyError:

@@ -47,6 +47,18 @@ def test_a_private_file_is_served_to_its_owner_and_to_no_other_group_member() ->
         (here.root / "models/agents.pth").write_bytes(b"of the user whose account runs the agent")
         fleet.spore("a", "wait", "model/models/agents.pth", "--copies", "1")
         assert refusal in got_by(MEMBER, folder, "model/models/agents.pth")
+        (here.root / "models/closed").mkdir(0o700)
+        for name, mode in (("closed/inside", 0o644), ("of-another-group", 0o640)):
+            path = here.root / f"models/{name}.pth"
+            path.write_bytes(name.encode())
+            os.chmod(path, mode)
+            os.chown(path, -1, OWNER)
+            fleet.spore("a", "wait", f"model/models/{name}.pth", "--copies", "1")
+            assert refusal in got_by(MEMBER, folder, f"model/models/{name}.pth")
+        (here.folder / "sent.pth").touch(0o600)
+        (here.folder / "sent.pth").write_bytes(b"sent" * 50_000)
+        fleet.spore("a", "put", str(here.folder / "sent.pth"), "--kind", "model")
+        assert '"answer"' in got_by(MEMBER, folder, "model/sent.pth")
         run = write_folder(here.root / "checkpoints/run", COMPLETE["Hugging Face Trainer"][1])
         os.chmod(run / "trainer_state.json", 0o600)
         os.chown(run / "trainer_state.json", OWNER, -1)
