@@ -108,7 +108,8 @@ class Follower:
             if state != copy.reported or restored.set_aside:
                 copy.reported = state
                 self.report(restored, target)
-            restored.require_whole(self.warn)
+            if restored.missing:  # another try cannot return the paths that the writer could not read
+                restored.require_whole(self.warn)
         except CommandError as error:
             if error.exit_code == EXIT_USAGE and target == self.top:
                 raise _RefusedError(error.message, EXIT_USAGE, code=error.code) from error

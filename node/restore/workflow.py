@@ -462,7 +462,7 @@ class _Job:
         unreadable = {
             path: why
             for path, why in listing.index.unreadable.items()
-            if self.only is None or self.only.has(path) or path in listing.folders
+            if self.only is None or self.only.may_match_in(path) or path in listing.folders
         }
         facts = {key: row[key] for key in ("snapshot", "time", "node", "files", "bytes", "checkpoint", "step")}
         return Restored(

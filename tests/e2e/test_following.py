@@ -19,6 +19,7 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet, free_ports
 from node.restore.following import Follower
+from node.restore.workflow import Restored
 from tests.e2e.test_guests import guest_token
 from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, running
@@ -185,6 +186,17 @@ def test_a_glob_does_not_write_to_a_hidden_directory(tmp_path: Path) -> None:
             restore = Mock()
             Follower(fleet.nodes["a"].folder, pattern, tmp_path / "copy", restore, Mock(), print, print).poll()
             restore.assert_called_once_with(expected, tmp_path / "copy" / expected)
+
+
+def test_a_snapshot_with_an_unreadable_path_is_restored_only_once(tmp_path: Path) -> None:
+    with running({"a": {}}) as fleet:
+        fleet.spore("a", "watch", str(write(tmp_path / "source/config").parent), "--name", "exp")
+        fleet.until(lambda: fleet.ask("a", "watches")[0]["snapshot"], "it has a snapshot")
+        restore = Mock(return_value=Restored("exp", "1", 0, "a", 1, 1, "", None, unreadable={"model.pt": "is private"}))
+        follower = Follower(fleet.nodes["a"].folder, "exp", tmp_path / "copy", restore, Mock(), print, print)
+        follower.poll()
+        follower.poll()
+        restore.assert_called_once()
 
 
 def test_the_saves_of_several_hosts_do_not_pile_up(tmp_path: Path) -> None:

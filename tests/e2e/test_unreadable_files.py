@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from node.demo.local_fleet import LocalFleet
 from node.demo.trainer import save_checkpoint
 from tests.support.agents import holds, running
 from tests.support.example_fleet import without_metadata_service
@@ -22,8 +23,9 @@ REMEDY = "run the agent as the owner"
 
 
 @pytest.fixture
-def fleet():
+def fleet(monkeypatch):
     """Two agents to which permissions apply. They inherit the reduced capabilities of the thread that starts them."""
+    monkeypatch.setattr(LocalFleet, "popen", subprocess.Popen)  # the fork server is shared with other tests
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
         for capability in (CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH):
             thread.submit(ctypes.CDLL(None).prctl, PR_CAPBSET_DROP, capability, 0, 0, 0)
@@ -67,11 +69,15 @@ def test_a_run_with_unreadable_weights_is_at_risk_and_its_restore_fails(fleet, t
             assert REMEDY in shown
             assert "nothing is at risk" not in shown
 
+        assert "watch/job" in fleet.spore("b", "risk", "--cluster").stdout
+
         restored = fleet.spore("b", "restore", "job", str(tmp_path / "back"), check=False)
         assert restored.returncode == 1
         assert "checkpoint-2 is missing" in restored.stderr
         assert os.listdir(tmp_path / "back") == ["checkpoint-1"]
         fleet.spore("b", "restore", "job", str(tmp_path / "some"), "--only", "checkpoint-1")
+        weights = fleet.spore("b", "restore", "job", str(tmp_path / "weights"), "--only", "*.safetensors", check=False)
+        assert weights.returncode == 1
 
         (outputs / "checkpoint-2/model.safetensors").chmod(0o600)
         run_is("protected")
@@ -103,6 +109,7 @@ def test_every_kind_of_unreadable_artifact_in_the_root_is_at_risk(fleet, tmp_pat
 
     fleet.until(lambda: fleet.ask("a", "status")["unreadable"].keys() == paths, "status names them all")
     assert paths <= {row["name"] for row in json.loads(fleet.spore("a", "risk", "--json").stdout)}
+    assert "nothing is at risk" not in fleet.spore("a", "risk", "--cluster").stdout
     assert REMEDY in fleet.until(lambda: alerts(fleet), "b has the alert")[0]
 
     subprocess.run(["chmod", "-R", "u+rwX", *paths], check=True)

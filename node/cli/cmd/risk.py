@@ -12,7 +12,7 @@ from node.ipc.address import CLUSTER_RISKS_MAX
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.advice import about_down_nodes
-from node.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
+from node.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.workflows.errors import row_code
 from protocol.errors import Code
 
@@ -33,14 +33,17 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             return
         rows = client.ask("risk", cluster=cluster)
         status = client.ask("status")
-        unrecorded = [] if cluster else [*_incomplete_runs(client), *_unreadable_files(status)]
+        unrecorded = [*_incomplete_runs(client), *_unreadable_files(status)]
+        if cluster:  # its rows already have the lost parts
+            rows += [row for row in unrecorded if not row["lost"]]
+            unrecorded = []
         if as_json:
             print_json_rows([*rows, *unrecorded])
         elif cluster:
             _print_cluster_risk([row for row in rows if not row.get("orphaned")], status.get("only_copy", ""))
             _print_orphans([row for row in rows if row.get("orphaned")])
         else:
-            for row in unrecorded[:LISTED_MAX]:
+            for row in unrecorded:
                 print(plain(f"{row['name']} is at risk: {row['why']}"))
             if status.get("only_copy"):
                 _print_only_copies(rows, status)
@@ -57,6 +60,7 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
 def _unreadable_files(status: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a row for each path that the agent cannot read. An older agent names none."""
     row = {"digest": "", "size": 0, "copies": 0, "needed": 1, "kept": "file", "why_code": Code.UNREADABLE}
+    row |= {"origin": status["node"], "lost": False}
     return [row | {"name": path, "why": f"it {why}"} for path, why in status.get("unreadable", {}).items()]
 
 
@@ -68,6 +72,7 @@ def _incomplete_runs(client: Client) -> list[dict[str, Any]]:
             if run.get("why_code") in (Code.LOST, Code.UNREADABLE):
                 is_lost = run["why_code"] == Code.LOST
                 row = {"name": f"watch/{run['name']}", "digest": "", "size": run["bytes"], "copies": 0, "needed": 1}
+                row["origin"] = run["node"]
                 rows.append(row | {"why": run["why"], "why_code": run["why_code"], "kept": "copy", "lost": is_lost})
     return rows
 
