@@ -84,7 +84,7 @@ test: $(DEV)     ## the tests that need neither root nor system packages
 test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
 	$(PYTEST) -n $(QUICK_WORKERS) --tier quick tests/protocol tests/storage
 
-test-bundle: $(SYSTEM) ## build the standalone bundle that the system tests install, if the code has changed
+test-bundle: $(SYSTEM) ## build the bundle that the system tests install, if the code has changed
 	$(BIN)/python -m tests.tools.built_bundle
 
 test-system: $(SYSTEM) $(TRAINERS) test-bundle ## the other tests of CI (root); installs Debian packages, PyTorch and test servers

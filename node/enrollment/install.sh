@@ -1,4 +1,4 @@
-# Installs the standalone bundle, joins the cluster, and runs `spore "$@"`, or without arguments starts the agent.
+# Installs the bundle, joins the cluster, and runs `spore "$@"`, or without arguments starts the agent.
 #
 # The line of `spore invite` downloads this script from the URL in $_u, compares it with the digest in $_d, and
 # evaluates it from $_s. It also defines the download function _g, the proxy $_p, and the route $_x that has worked

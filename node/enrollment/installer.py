@@ -1,4 +1,4 @@
-"""Builds the line that installs spore on a bare machine from the standalone bundles in an issuer's `bundles/`.
+"""Builds the line that installs spore on a bare machine from the bundles in an issuer's `bundles/`.
 
 The line contains the digest of a script, and the script those of the bundles, so the downloads need no TLS. The issuer
 keeps each script under its digest. A line therefore goes on working after an upgrade, while its bundle is there.

@@ -1,4 +1,4 @@
-"""Builds the standalone bundle from the source that this spore was installed from."""
+"""Builds the bundle from the source that this spore was installed from."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Machines without spore, for the line of `spore invite`, and a small stand-in for the standalone bundle."""
+"""Machines without spore, for the line of `spore invite`, and a small stand-in for the bundle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Builds the standalone bundle of this checkout in build/standalone/, unless it is there already."""
+"""Builds the bundle of this checkout in build/standalone/, unless it is there already."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the standalone bundle on a real older kernel under QEMU, with real NFS and cgroups. CI does not run this.
+"""Runs the bundle on a real older kernel under QEMU, with real NFS and cgroups. CI does not run this.
 
     apt-get install qemu-system-x86 busybox-static nfs-kernel-server
     dpkg -x linux-image-5.10.0-30-amd64_*.deb KERNEL

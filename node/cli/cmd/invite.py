@@ -25,7 +25,7 @@ BUILD = "spore invite --build"
     "--build",
     metavar="MACHINE",
     type=click.Choice(["x86_64", "aarch64"]),
-    help="Invite nobody, but build the standalone bundle for x86_64 or aarch64.",
+    help="Invite nobody, but build the bundle for x86_64 or aarch64.",
 )
 @terms_options
 def invite(
@@ -34,7 +34,7 @@ def invite(
     """Print the command that adds a machine to the cluster.
 
     Run this on an issuer, and the printed command on the new machine. It joins the cluster, adds a persistent node to
-    the hosts file of all nodes, and starts the agent. If the issuer has a standalone bundle, the command first installs
+    the hosts file of all nodes, and starts the agent. If the issuer has a bundle, the command first installs
     spore, and words after it are a spore command to run next, such as `run --name run7 --dir outputs -- ./train.sh`.
     """
     from node.enrollment.installer import install_command, newest_bundles

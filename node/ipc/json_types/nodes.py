@@ -289,7 +289,7 @@ class Invitation(NewToken):
 
 
 class InstallingInvitation(Invitation):
-    install_command: str | None  # null without a standalone bundle
+    install_command: str | None  # null without a bundle
 
 
 class TokenRow(TypedDict):

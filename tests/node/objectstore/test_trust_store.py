@@ -1,4 +1,4 @@
-"""A Python whose OpenSSL knows no authorities, such as the standalone bundle's, still verifies buckets."""
+"""A Python whose OpenSSL knows no authorities, such as the bundle's, still verifies buckets."""
 
 import ssl
 

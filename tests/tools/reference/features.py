@@ -5,7 +5,7 @@ from tests.tools.reference.markdown import page, table
 
 INTRODUCTION = """\
 spore uses these features of the kernel and the file system where they exist. `spore doctor --volume DIR` lists the ones
-that are missing. Where Python lacks a system call, as the standalone bundle's does, spore calls the C library."""
+that are missing. Where Python lacks a system call, as the bundle's does, spore calls the C library."""
 LOST_STATUSES = """\
 ## Lost exit statuses
 
