@@ -277,9 +277,9 @@ def what_all_have_lost_comes_back_from_outside(fleet: Fleet) -> None:
     (home / "config").write_text("StrictHostKeyChecking accept-new\n")
     for _ in fleet.follow("Restoring from a backup"):
         pass
-    # A node does not publish a replica at a path from which a user has deleted it, but below `peers/`.
-    others = [fleet.files(host.name) / "peers/model/models/best.pth" for host in fleet.hosts if host.name != "beta"]
-    paths = [fleet.files("beta") / "models/best.pth", *others]
+    for host in fleet.hosts:  # a replica that a user has deleted comes back only on request
+        fleet.as_user(host.name, "spore sync 'model/*'")
+    paths = [fleet.files(host.name) / "models/best.pth" for host in fleet.hosts]
     fleet.until("all nodes have the model", lambda: all(path.exists() for path in paths))
     assert {path.read_bytes() for path in paths} == {MODEL}
 
