@@ -90,7 +90,7 @@ def _is_verified(fleet: Fleet) -> None:
     for host in fleet.hosts:
         fleet.until(f"{host.name} sees all", lambda name=host.name: fleet.sees_all_hosts(name))  # type: ignore[misc]
         assert fleet.status(host.name)["at_risk"]["artifacts"] == 0
-    holders = [host.name for host in fleet.hosts if (fleet.files(host.name) / "spore-canary").is_file()]
+    holders = [host.name for host in fleet.hosts if any(fleet.files(host.name).glob("spore-canary-*"))]
     assert len(holders) >= 3, f"the canary is only on {holders}"  # on its origin and two others
 
 

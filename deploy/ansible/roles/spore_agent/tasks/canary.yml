@@ -25,7 +25,7 @@
           - put
           - "-"
           - --kind={{ spore_agent_canary_kind }}
-          - --name=spore-canary
+          - --name=spore-canary-{{ spore_node }} # a name that several nodes write would conflict
           - --wait={{ [2, spore_agent_canary_hosts | length] | min }}
           - --domains={{ [2, spore_agent_canary_domains | length] | min }}
           - --timeout={{ spore_agent_canary_seconds }}
