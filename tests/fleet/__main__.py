@@ -30,7 +30,7 @@ from tests.tools.built_bundle import built_bundle
 NEEDED = ("mmdebstrap", "unshare", "ip", "mount", "ssh", "ssh-keygen", "apt-config")
 WHEELS = "SPORE_FLEET_WHEELS"  # directory of the downloaded wheels, for the sandbox, which has no network
 BUNDLE = "SPORE_FLEET_BUNDLE"  # the bundle with Python; set it to test one that is already built
-WORK_BYTES = 8 << 30  # tmpfs limit; a host takes up to 500 MB
+WORK_BYTES = 12 << 30  # tmpfs limit; `upgrade` takes about 5 GB, and the agents use only 70% of a disk
 
 
 def missing() -> str:

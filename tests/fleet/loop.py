@@ -27,7 +27,7 @@ GAME_SECONDS = 2.0
 LARGE_GAMES = 480  # over 9 MiB: such a database has only a stream, and no whole versions
 EXPORT_CHECK_SECONDS = 3.0  # long enough for the agent to accept the temporary file
 DELIVERY_SECONDS = 300.0  # an agent may be restarting, and release 0.5.0 delivers a small database once a minute
-TRAINING_SECONDS = 6.0  # an agent rebuilds a migrated replica once it has been unread for 5 s
+TRAINING_SECONDS = 8.0  # an agent rebuilds a migrated replica once it has been unread for 5 s
 
 
 class Loop:

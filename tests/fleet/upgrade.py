@@ -111,6 +111,7 @@ def a_later_run_upgrades_the_host_that_was_absent(fleet: Fleet) -> None:
     _while_training(fleet, lambda: fleet.play("upgrade.yml"))
     assert fleet.release("delta") == fleet.control.bundled
     assert [name for name in before if fleet.started(name) != before[name]] == ["delta"]
+    assert "canary" not in fleet.as_user("alpha", "spore ls '*~*'")
 
 
 def the_rental_ends_with_a_notice_and_its_successor_has_the_new_release(fleet: Fleet) -> None:
@@ -149,6 +150,7 @@ def an_own_playbook_installs_the_listed_rental_and_the_new_settings(fleet: Fleet
     login = f"--user {LOGIN} --key-file {control.key} --ssh-common-args='-o StrictHostKeyChecking=accept-new'"
     control.shell(f"env -C {own} {control.other_ansible()} playbook -i hosts.ini {login} gpus.yml")
     assert {fleet.account(host.name) for host in fleet.hosts} == {LOGIN}
+    fleet.as_user("alpha", "spore config apply")  # for the unlisted rental
 
     fleet.loop.set_up(ABSENT)
     fleet.loop.play(ABSENT)
