@@ -129,7 +129,7 @@ def decide(evidence: Evidence) -> Verdict:
     reasons = [_about(each.name, each.why) for each in obstacles[:1]]
     reasons += [_about(name, why) for name, why in evidence.required_backups.items()][:1]
     for group in unprotected[:1]:
-        reasons.append(Reason(group.code, f"{group.example} is not protected; `spore risk` says why"))
+        reasons.append(Reason(group.code, f"{group.example} is not protected; `spore safe` says why"))
     if not files.complete and EVERYTHING not in evidence.ignore:
         reasons.append(FILES_UNCHECKED)
     ephemeral_only = copies.ephemeral_only + sum(said.ephemeral_only for said in evidence.group.values())
@@ -155,8 +155,15 @@ def _about(name: str, why: Reason) -> Reason:
 
 def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:
     """Whether an ignore pattern covers all files of an unprotected group, of which only one name is known."""
-    any_file = f"{group.folder}/\0".lstrip("/")
-    return any(fnmatchcase(group.example if group.files == 1 else any_file, pattern) for pattern in patterns)
+    if group.files == 1:
+        return any(fnmatchcase(group.example, pattern) for pattern in patterns)
+    return ignores_directory(group.folder, patterns)
+
+
+def ignores_directory(folder: str, patterns: Sequence[str]) -> bool:
+    """Whether an ignore pattern covers any file in a directory, which is absolute or relative to the root."""
+    any_file = f"{folder}/\0" if folder else "\0"
+    return any(fnmatchcase(any_file, pattern) for pattern in patterns)
 
 
 def survives(confirmed: Collection[PlacementCandidate], needs_persistent: bool) -> bool:

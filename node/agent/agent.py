@@ -33,6 +33,7 @@ from node.agent.root_import import RootImport
 from node.agent.run_monitor import RunMonitor
 from node.agent.run_obstacles import Obstacles
 from node.agent.runs import RunLeases
+from node.agent.safety.nodes import note_node
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.transport_setup import TransportSetup
@@ -178,6 +179,7 @@ class Agent(AgentContext):
         await self.ingestor.start()
         self.spawn(self.persist(find_deleted, self, self.directories.replicas), permanent="periodic: find_deleted")
         await self.watches.start()
+        note_node(self.directory)
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")
         self.enrollment.start()
         self.absent_content.refresh()

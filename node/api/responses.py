@@ -64,6 +64,7 @@ class Obstacle(NameReason):
     size: int
     bucket: NotRequired[str]
     general: NotRequired[bool]  # the reason concerns a whole node
+    command: NotRequired[str]  # a shell command that protects it
 
 
 # --- storing and reading ---
@@ -328,7 +329,8 @@ class UnprotectedGroup(TypedDict):
     since: float | None
     example: str  # one path
     add: str  # the line for the hosts file, if any
-    watch: NotRequired[str]  # for a whole directory with `no kind`, a command that moves it out and watches it
+    watch: NotRequired[str]  # a shell command that protects the files; it first moves a directory out of the root
+    ignore: str  # a pattern with which `safe` accepts their loss
 
 
 class Unprotected(TypedDict):
@@ -346,6 +348,7 @@ class Safe(TypedDict):
     seconds: float
     why: Reason  # the first reason for a no
     directories: list[str]  # those that were checked
+    verified: list[str]  # those that this node has compared with snapshots
     confirmed: int  # the number of distinct contents with confirmed copies
     ephemeral_only: int  # the number of those without a persistent copy
     two_nodes: bool  # one remote copy is enough in this cluster

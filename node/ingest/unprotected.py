@@ -63,6 +63,8 @@ class Group:
     since: float | None = None  # Unix time
     whole: bool = False  # the group includes subdirectories
     paths: tuple[str, ...] = ()  # globs that would match these files
+    watch: str = ""  # outside the root: the command that protects them
+    ignore: str = ""  # a pattern that dismisses them together with other groups
 
 
 class Unprotected:

@@ -365,6 +365,26 @@ ROUTES: Mapping[str, Route] = {
             "ignore": Argument(list, None),  # patterns of unprotected files that may be lost
             "ending": Argument(list, None),  # patterns of nodes that will be destroyed with this one
             "local": _FLAG,  # with `ending`: check only this node's data
+            # The caller asks this machine's other nodes too, and those that said yes have `verified` these directories.
+            "elsewhere": Argument(list, None),
+            "destinations": _FLAG,  # with `elsewhere`: also check the destinations of SSH mirrors
+        },
+        takes_user=True,
+    ),
+    # Adds a directory to those that `safe` walks.
+    "place": Route(
+        "safety",
+        {
+            "path": _TEXT,  # absolute, without symlinks
+            "forget": _FLAG,  # stop walking it instead
+        },
+        takes_user=True,
+    ),
+    # Lists the root's content that the manifest does not know.
+    "unknown_content": Route(
+        "safety",
+        {
+            "root": _TEXT,  # a real path; the list is empty unless it is this node's root
         },
     ),
     # Prepares the node to stop.

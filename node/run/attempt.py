@@ -7,6 +7,7 @@ import shlex
 import shutil
 import signal
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,7 @@ from node.run.messages import say
 from node.run.options import Options
 from node.run.preparation import Preparation
 from node.run.resources import Resources
+from node.run.restoring.finished import why_not_skipped
 from node.run.restoring.resume import KnownRun, Resumption
 from node.run.writer import directories
 from node.run.writer.protections import describe_other_writer
@@ -102,9 +104,12 @@ class _Attempt:
         has_finished = self._has_finished(known)
         if not options.launch.host:
             self._warn_of_other_writer()
-        if has_finished and not options.again and (held.agent.bucket or self._resumption().exists()):
-            self._report_finished_before()
-            return 0
+        if has_finished and not options.again:
+            why = why_not_skipped(options, held.agent, self._resumption(), known.was_written_here)
+            if not why:
+                self._report_finished_before()
+                return 0
+            say(f"an earlier attempt of {options.name} succeeded, but {why}; running the command")
         self._warn_of_unprotected()
 
         preparation = Preparation(options, held, self._resumption(), known, starts_again=has_finished)
@@ -228,6 +233,8 @@ class _Attempt:
             why = f"{options.name} began with only {options.folder} inside it; choose another --name to protect both"
         for folder in options.unprotected:
             say(f"warning: {folder} is not protected, because {why}")
+            with suppress(CommandError):  # an older agent, or a directory that it cannot read
+                self._held.agent.ask("place", path=str(folder))
 
     def _end_before_start(self, why: str) -> int:
         """End the attempt as preempted, because a request to stop came during the restore. Nothing needs a flush."""

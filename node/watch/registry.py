@@ -1,10 +1,11 @@
-"""Persists the watches of a node in `watches.json`, with the directories that may continue a stream."""
+"""Persists the watches of a node in `watches.json`, with all directories that it was pointed at."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -58,12 +59,14 @@ class Registry:
         self._saving = asyncio.Lock()
         self.file = context.directory / FILE_NAME
         self.registrations: list[Registration] = []
+        # The directories that `spore safe` walks, each with its latest name, if any. None marks a forgotten one.
+        self.places: dict[str, str | None] = {}
         self.damage = NO_REASON  # why the file could not be read; the node is then not safe
 
     async def load(self) -> None:
         """Read the file. If it is damaged, log that and start without watches."""
         try:
-            self.registrations = await self._context.in_thread(read_registrations, self.file)
+            self.registrations, self.places = await self._context.in_thread(_read, self.file)
         except RegistryError as error:
             self.damage = Reason(error.code, f"{error}, and restart the agent")
             self._context.report(Report("error", "watch_stalled", f"{self.file} {self.damage}"))
@@ -76,11 +79,10 @@ class Registry:
         if self.damage:
             raise ApiError(Reason(self.damage.code, f"{self.file} {self.damage}"))
         async with self._saving:
-            active = [each for each in self.registrations if each.active]
-            inactive = [each for each in self.registrations if not each.active]
-            self.registrations = active + inactive[-INACTIVE_MAX:]
+            for oldest in [each for each in self.registrations if not each.active][:-INACTIVE_MAX]:
+                self.remove(oldest)
             rows = [vars(each) for each in self.registrations]
-            content = json.dumps({"watches": rows}).encode()
+            content = json.dumps({"watches": rows, "places": self.places}).encode()
             with storage_errors(f"write {self.file}"):
                 await asyncio.to_thread(replace_file, self.file, content)
 
@@ -88,6 +90,7 @@ class Registry:
         """Add a registration as the latest one. If it is already there, it moves to that position."""
         self.remove(registration)
         self.registrations.append(registration)
+        self.places[registration.path] = registration.name
 
     def remove(self, registration: Registration) -> None:
         self.registrations = [each for each in self.registrations if each is not registration]
@@ -96,7 +99,15 @@ class Registry:
         """Add a registration in place of all earlier ones with the same name and directory."""
         key = (registration.name, registration.path)
         others = [each for each in self.registrations if (each.name, each.path) != key]
-        self.registrations = [*others, registration]
+        self.registrations = others
+        self.add(registration)
+
+    def registrations_of(self, places: Iterable[str]) -> list[Registration]:
+        """Return the registrations of some places, latest first. Of an old place, only the name is left."""
+        wanted = set(places)
+        known = [each for each in reversed(self.registrations) if each.path in wanted]
+        wanted -= {each.path for each in known}
+        return known + [Registration(name, path) for path in wanted if (name := self.places[path])]
 
     def latest_by_path(self, name: str) -> dict[str, Registration]:
         """Return the latest registration of each directory that has had a name."""
@@ -105,14 +116,19 @@ class Registry:
 
 def read_registrations(file: Path) -> list[Registration]:
     """Parse a registry, ignoring the fields that a newer release has added. Raises RegistryError."""
+    return _read(file)[0]
+
+
+def _read(file: Path) -> tuple[list[Registration], dict[str, str | None]]:
     known_fields = {each.name for each in fields(Registration)}
     try:
         registrations = []
-        for row in json.loads(file.read_bytes())["watches"]:
+        content = json.loads(file.read_bytes())
+        for row in content["watches"]:
             values = {key: row[key] for key in row.keys() & known_fields}
             registrations.append(Registration(**values))
-        return registrations
+        return registrations, {each.path: each.name for each in registrations} | content.get("places", {})
     except FileNotFoundError:
-        return []
+        return [], {}
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
         raise RegistryError(f"cannot be read ({error}), so no directory is watched; repair or delete it") from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
@@ -22,9 +23,9 @@ from node.watch.registry import Registration, Registry
 from node.watch.shares.registry import Shares
 from node.watch.sources import StoredDirectory
 from node.watch.terms import AttemptTerms
-from node.watch.threads import in_thread
 from protocol.composites import Position, position_of
 from protocol.errors import Code, Reason, code_of
+from protocol.fleet import Routing
 from protocol.names import check_path
 from protocol.runs.local_files import Lineage
 from protocol.shares.records import Job
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
 WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
 STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
 CLOCK_REALTIME_COARSE = 5  # linux/time.h; file times come from this clock, which lags the precise one
-STAT_SECONDS = 0.5  # a hung mount must not use up the time of a safety check
 GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
 # How `spore risk` shows a pending path. Any other code counts as "refused".
 _CATEGORIES: dict[Code, Category] = {
@@ -58,11 +58,12 @@ class Watches:
         self._context = context
         self._streams = streams
         self._live_node = live_node
-        self._registry = Registry(context)
+        self.registry = Registry(context)
         self._changing = asyncio.Lock()  # held while a request starts or stops a watch
         self._announced: dict[str, AttemptTerms] = {}  # by the path that each attempt is about to watch
         self.active: dict[str, Watch] = {}  # by short name
         self.shares = Shares(context)
+        self.hashed: defaultdict[str, dict[str, tuple[int, str]]] = defaultdict(dict)  # by place; see `Comparison`
 
     # --- starting and stopping ---
 
@@ -74,8 +75,8 @@ class Watches:
         for work in (headroom.keep_headroom, headroom.tidy_volumes):
             self._context.spawn(self._context.persist(work, self._context, self.active), work.__name__)
         await self.shares.start()  # loads the directories that are in multi-host saves
-        await self._registry.load()
-        for registration in self._registry.registrations:
+        await self.registry.load()
+        for registration in self.registry.registrations:
             if registration.active:
                 await self._resume(registration)
 
@@ -121,7 +122,7 @@ class Watches:
         """
         from node.watch.watch import Watch
 
-        watch = Watch(self._context, self._streams, self.shares, registration, self._registry.save)
+        watch = Watch(self._context, self._streams, self.shares, registration, self.registry.save)
         self.active[registration.name] = watch
         self._context.spawn(watch.run())
         self._context.spawn(successors.replace_when_deleted(self._context, watch, self.active, self._replace))
@@ -142,7 +143,7 @@ class Watches:
         """
         watch.registration.active = False
         try:
-            await self._registry.save()
+            await self.registry.save()
         except Exception:
             watch.registration.active = True
             raise
@@ -157,11 +158,11 @@ class Watches:
             if not self._is_running(watch):
                 return
             await self._stop(watch)
-            self._registry.remove(watch.registration)
+            self.registry.remove(watch.registration)
             if new is not None:
-                self._registry.add(new)
+                self.registry.add(new)
                 self._start(new)
-            await self._registry.save()
+            await self.registry.save()
 
     # --- requests ---
 
@@ -187,7 +188,7 @@ class Watches:
 
     def streams_at(self, path: str) -> list[str]:
         """Return the streams that a directory has had on this node."""
-        return [stream_of(each.name) for each in self._registry.registrations if each.path == path]
+        return [stream_of(each.name) for each in self.registry.registrations if each.path == path]
 
     def announce(self, path: str, terms: AttemptTerms) -> None:
         """Note that an attempt of `spore run` is about to watch a directory. It replaces the run's earlier attempts."""
@@ -245,7 +246,7 @@ class Watches:
             raise ApiError(message, code=Code.CONFLICT)
         if keep_last not in (0, registration.keep_last):
             registration.keep_last = keep_last
-            await self._registry.save()
+            await self.registry.save()
 
     def _register(self, path: str, name: str, user: int, force: bool) -> Registration:
         """Return the registration for a new watch, with the terms of the attempt that announced it, if any.
@@ -259,7 +260,7 @@ class Watches:
         if terms is not None and terms.name != name:
             terms = None
         announced_names = {each.name for each in self._announced.values()}
-        naming = Naming(view, context.node, self._registry.registrations, self.active, announced_names, self._live_node)
+        naming = Naming(view, context.node, self.registry.registrations, self.active, announced_names, self._live_node)
         registration = naming.registration_for(path, name, user, force, is_run=terms is not None)
         registration.active = True
         registration.user = user
@@ -274,10 +275,10 @@ class Watches:
 
     async def _activate(self, registration: Registration) -> Watch:
         """Start a watch and persist it. If that fails the watch stops again, because a restart would forget it."""
-        self._registry.add(registration)
+        self.registry.add(registration)
         watch = self._start(registration)
         try:
-            await self._registry.save()
+            await self.registry.save()
         except Exception:
             registration.active = False
             await self._stop(watch)
@@ -301,7 +302,9 @@ class Watches:
         if user not in (0, owner):
             message = f"{path} belongs to another user; its owner or root may watch it"
             raise ApiError(message, EXIT_USAGE, code=Code.PERMISSION_DENIED)
-        for own in (self._context.store.root, self._context.directory):
+        root, data = self._context.store.root, self._context.directory
+        is_in_workspace = real.is_relative_to(os.path.realpath(data / Routing().workspace))
+        for own in (root,) if is_in_workspace else (root, data):
             if real.is_relative_to(os.path.realpath(own)):
                 raise ApiError(f"{path} is inside {own}, where spore writes; watch a directory outside it", EXIT_USAGE)
         return str(real)
@@ -336,8 +339,8 @@ class Watches:
             )
             if name in self.active and self.active[name].registration.path == path:
                 await self._restart_after_restore(self.find(name, user), new)
-            self._registry.supersede(new)
-            await self._registry.save()
+            self.registry.supersede(new)
+            await self.registry.save()
 
     async def _restart_after_restore(self, watch: Watch, new: Registration) -> None:
         """Continue the watch of a directory that was restored under the registration `new`, with the same options.
@@ -369,7 +372,7 @@ class Watches:
         snapshot (`local_files.is_abandoned`).
         """
         generation = order.required_generation(self._context.core.streams, name, index)
-        registrations = self._registry.latest_by_path(short_name(name))
+        registrations = self.registry.latest_by_path(short_name(name))
         return [path for path, registration in registrations.items() if registration.generation < generation]
 
     def continuing(self, name: str, index: Record) -> dict[str, int]:
@@ -381,7 +384,7 @@ class Watches:
         """
         position = position_of(index.name)
         inodes = {}
-        for path, registration in self._registry.latest_by_path(short_name(name)).items():
+        for path, registration in self.registry.latest_by_path(short_name(name)).items():
             if self.lineage_of(registration).continues(position, Summary.of(index).watch):
                 inodes[path] = registration.identity[1] if registration.identity else 0
         return inodes
@@ -401,22 +404,21 @@ class Watches:
         """Return the Unix time at which a write to a watched directory was last seen."""
         return max((watch.written_at for watch in self.active.values()), default=0.0)
 
-    async def stored(self, with_ended_runs: bool) -> list[StoredDirectory]:
-        """Return the newest snapshots and shares. An ended run counts if its directory may have the last copy."""
+    async def set_place(self, path: str, user: int, is_checked: bool) -> None:
+        """Add a directory to those that `spore safe` walks, or forget it. Raises ApiError and StoreError."""
+        if user or not path.startswith("/") or "\0" in path:  # the agent's user may also name a missing or hung one
+            path = await asyncio.to_thread(self._checked_directory, path, user)
+        self.registry.places[path] = "" if is_checked else None
+        await self.registry.save()
+
+    def stored(self) -> list[StoredDirectory]:
+        """Return the newest shares, and the newest snapshots of the running watches."""
         view = self._context.core.streams
         stored = self.shares.stored(self.shares.newest())
         for name, watch in self.active.items():
             if watch.writer.head is not None:
                 stored.append(StoredDirectory(watch.registration.path, view.whole(watch.writer.head) or (), name))
-        ended = []
-        for each in self._registry.registrations if with_ended_runs else ():
-            current = order.snapshots_of(view, each.name)[:1] if each.is_attempt and not each.active else []
-            if current and (Summary.of(current[0]).watch == each.id or snapshot_id(current[0]) == each.parent):
-                ended.append(StoredDirectory(each.path, view.whole(current[0]) or current))
-        existing = in_thread(lambda: [each for each in ended if _may_have_files(each.path)])
-        with suppress(TimeoutError):  # a directory on a hung mount may still exist
-            return stored + await asyncio.wait_for(existing, STAT_SECONDS)
-        return stored + ended
+        return stored
 
     async def snapshot_all(self, until: float, unfinished: bool) -> list[Group]:
         """Commit what was written so far, by loop time `until`, and return what is in no snapshot.
@@ -445,8 +447,8 @@ class Watches:
         one group for the whole directory, so that an `--ignore` pattern for the named paths does not waive them.
         """
         groups = []
-        if self._registry.damage:
-            groups.append(_group_of(str(self._registry.file), self._registry.damage))
+        if self.registry.damage:
+            groups.append(_group_of(str(self.registry.file), self.registry.damage))
         for watch, pending in pending_by_watch:
             top = watch.registration.path
             for path, why in islice(pending.items(), GROUPS_MAX):
@@ -461,12 +463,3 @@ def _group_of(path: str, why: Reason) -> Group:
     """Return the group for one unprotected path, in the category that follows from the reason's code."""
     category = _CATEGORIES.get(why.code, "refused")
     return Group(os.path.dirname(path), category, why, path, 1, since=time.time())
-
-
-def _may_have_files(path: str) -> bool:
-    """Whether a directory has entries, or cannot be read. Blocks."""
-    try:
-        with os.scandir(path) as entries:
-            return any(entries)
-    except OSError as error:
-        return not isinstance(error, FileNotFoundError | NotADirectoryError)

@@ -9,7 +9,6 @@ import os
 import re
 import shutil
 import sqlite3
-import subprocess
 import tempfile
 import threading
 import time
@@ -31,7 +30,7 @@ SHARED_MODEL = "models/best.pth"  # every user saves this path
 CHECKPOINTS_KEPT = 2
 LINE_BYTES = 64  # divides the page size, so that a full disk never cuts a line of the log
 WAIT_SECONDS = 2  # short, because a refusal during a fault is a valid answer
-UNKNOWN_CONTENT = re.compile(r"(\.spore/\w+/[0-9a-f]{64}\S*)\s+0 B\s+is content that the manifest does not know")
+UNKNOWN_CONTENT = re.compile(r"(\.spore/\w+/[0-9a-f]{64}\S*)\s.*is content that the manifest does not know")
 PAUSE_SECONDS = 0.5  # the mean time between two operations
 SQLITE_WITHOUT_SPACE = ("SQLITE_FULL", "SQLITE_IOERR")
 
@@ -325,16 +324,15 @@ class User:
             self.project.acknowledge("safe")
             self._unconfirmed_puts, self._unconfirmed_removals = [], []
         else:
-            self._delete_unknown_content(result)
+            self._adopt_unknown_content(result)
         return result
 
-    def _delete_unknown_content(self, refusal: Result) -> None:
+    def _adopt_unknown_content(self, refusal: Result) -> None:
         """Follow the advice of `safe` for a file that was on its way when a kill also destroyed the node's records."""
-        for name in UNKNOWN_CONTENT.findall(refusal.stdout + refusal.stderr):
-            file = self.machine.root / name
-            if file in self._stored_at_damage:
-                log.info("deleting %s, which the manifest does not know", file)
-                subprocess.run(["rm", "-rf", file], check=True)
+        files = {self.machine.root / name for name in UNKNOWN_CONTENT.findall(refusal.stdout + refusal.stderr)}
+        if files and files <= self._stored_at_damage:
+            log.info("adopting %s, which the manifest does not know", files)
+            self.machine.spore("adopt", self.machine.root)
 
     def forget_unconfirmed(self) -> None:
         """Stop relying on commands whose only record may have been in a log or manifest that is now damaged."""

@@ -81,9 +81,9 @@ VERIFIER_MUTANTS = (
         HEADING,
         "forgets the directories of ended runs",
         "node/agent/safety/inspection.py",
-        "with_ended_runs=not drain",
-        "with_ended_runs=False",
-        "tests/e2e/test_run_lost_copies.py -k last_copy",
+        ", *self.files.stored]",
+        "]",
+        "tests/e2e/test_run_lost_copies.py",
     ),
 )
 

@@ -2,5 +2,6 @@
 
 `inspection` runs one complete check of this node: `files` records what was written, and `node.agent.verifier` checks
 the result. `repair` stores again what the verifier misses, and `resending` rebuilds lost parts from their directory.
-`group` asks the other nodes of `spore safe --with`.
+`places` walks the directories outside the root, `unknown_content` lists what the manifest lacks, and `advice` words the
+commands that protect them. `nodes` finds the machine's other nodes. `group` asks those of `spore safe --with`.
 """

@@ -1,23 +1,26 @@
 """Finds local files that are not recorded as artifact versions, and would be lost with this machine.
 
-It covers the storage root, watched directories and the mirror workspace. A file is reported as pending if its ingestion
+It covers the storage root, watched directories and all other places. A file is reported as pending if its ingestion
 has not finished or has failed, and as unprotected if it cannot become an artifact under the current configuration.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
+import shlex
 import sqlite3
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from node.agent.safety.repair import DIFFERS, verify_watch
+from node.agent.safety.unknown_content import unadopted
 from node.agent.verifier import root
 from node.ingest.barrier import ingest_barrier
 from node.ingest.unprotected import IN_PROGRESS, Group
+from node.watch.sources import StoredDirectory
 from node.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
@@ -37,8 +40,10 @@ AMONG_REPLICAS = Reason(
 )
 UNKNOWN_CONTENT = Reason(
     Code.NOT_FOUND,
-    "is content that the manifest does not know, and may be the last copy; `spore adopt ROOT` imports an "
-    "earlier cluster's data; a crash can also leave such a file, which you may move to another machine or delete",
+    "is content that the manifest does not know, and may be the last copy; `spore adopt ROOT` stores it",
+)
+UNCHECKED = Reason(
+    Code.TIMEOUT, "was not read in time; ask again with a longer deadline, or dismiss it with `spore unwatch --forget`"
 )
 UNKNOWN_MAX = 20  # are named; they all have the same remedy
 RECHECK_SECONDS = 1.0
@@ -48,18 +53,31 @@ FAULTS = ("refused", "unreadable")  # the categories of files that spore should 
 class FileCheck:
     """Finds local files that are not recorded as artifacts. Call `ingest`, and then `verify` and `survey`."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, ignore: Sequence[str] = ()) -> None:
         self._agent = agent
+        self._ignore = ignore
+        self.elsewhere: Sequence[str] = ()  # the directories that other nodes of this machine have verified
+        self.with_destinations = False  # also walk the destinations of the user's SSH mirrors
         self._asked_ns = time.time_ns()
         self.pending: dict[str, Reason] = {}  # files whose ingestion has not finished
-        self.groups: list[Group] = []  # files that will not become artifacts
+        self._surveyed: list[Group] = []  # files that will not become artifacts
+        self.outside: list[Group] = []  # unprotected files outside the root and the watched directories
+        self.stored: list[StoredDirectory] = []  # the snapshots that have the other files there
+        self.commands: dict[str, str] = {}  # by pending path: the command that protects it
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # the recorded contents of local files; may be stored only remotely
         self.complete = False  # the survey has covered every directory
         self.awaits_verifier = True
+        self._owes_full_check = False  # a later, narrower verification does not replace one that ran out of time
         self.directories: list[str] = []  # the directories that the check covers
+        self.compared: list[str] = []  # those of them that are compared with snapshots
         self._failed: dict[str, Reason] = {}  # files whose ingestion failed during this check
         self._watched: list[Group] = []  # what cannot be read in watched directories
+
+    @property
+    def groups(self) -> list[Group]:
+        """All unprotected files."""
+        return [*self._surveyed, *self.outside]
 
     def recount(self, until: float) -> None:
         """Make file scans reread every directory instead of using their cache, until monotonic time `until`."""
@@ -72,7 +90,8 @@ class FileCheck:
         This covers all that was written before the check began. With `unfinished`, it also waits for open files.
         """
         watches = self._agent.watches
-        self.directories = [str(self._agent.store.root), *watches.directories()]
+        self.compared = watches.directories()
+        self.directories = [str(self._agent.store.root), *self.compared]
         _, lacking = await asyncio.gather(self._ingest_root(until, unfinished), watches.snapshot_all(until, unfinished))
         self.pending |= {group.example: group.why for group in lacking if group.reason in IN_PROGRESS}
         self._watched = [group for group in lacking if group.reason not in IN_PROGRESS]
@@ -81,6 +100,7 @@ class FileCheck:
         """Have the verifier check what `ingest` has recorded. Whatever cannot be repaired by `until` is pending."""
         agent = self._agent
         self.awaits_verifier = True
+        self._owes_full_check |= everywhere
         watches = list(agent.watches.active.values())
         lacking = await asyncio.gather(*(verify_watch(agent, watch, until) for watch in watches))
         reported = {*self.pending, *(group.example for group in self._watched)}
@@ -89,9 +109,10 @@ class FileCheck:
         with suppress(OSError, sqlite3.Error):  # also the timeout
             async with asyncio.timeout_at(until):
                 await self._verify_root(until)
-                if everywhere:
+                if self._owes_full_check:
                     await self._find_unknown_content()
-            self.awaits_verifier = False
+                    await self._walk_places(until)
+            self.awaits_verifier = self._owes_full_check = False
 
     async def _verify_root(self, until: float) -> None:
         """Ingest the files that were rewritten without a change of their times."""
@@ -106,14 +127,26 @@ class FileCheck:
             self.pending |= earlier | dict.fromkeys(await in_thread(find), DIFFERS)
 
     async def _find_unknown_content(self) -> None:
-        """Report the content that the manifest lacks twice in a row, and that spore is thus not about to record."""
-        find = partial(root.unknown_content, self._agent)
-        if unknown := await in_thread(find):
-            await asyncio.sleep(RECHECK_SECONDS / 2)
-            unknown &= await in_thread(find)
-            folders = self._agent.store.replica_folders
-            for path in sorted(unknown)[:UNKNOWN_MAX]:
-                self.pending[path] = AMONG_REPLICAS if path.startswith(folders) else UNKNOWN_CONTENT
+        store = self._agent.store
+        for content in (await unadopted(self._agent))[:UNKNOWN_MAX]:
+            path = content["path"]
+            self.pending[path] = AMONG_REPLICAS if path.startswith(store.replica_folders) else UNKNOWN_CONTENT
+            self.sizes[path] = content["size"]
+            self.commands[path] = shlex.join(["spore", "adopt", str(store.root.absolute())])
+
+    async def _walk_places(self, until: float) -> None:
+        from node.agent.safety.places import Places
+
+        places = Places(self._agent, self._ignore, self.elsewhere, until)
+        try:
+            await in_thread(partial(places.walk, self.with_destinations))
+        except BaseException:  # also the cancellation at the deadline
+            self.pending[places.current] = UNCHECKED
+            raise
+        self.outside += places.groups
+        self.stored = places.stored
+        self.compared += places.compared
+        self.directories += dict.fromkeys([*places.compared, *places.mirrors])
 
     async def _ingest_root(self, until: float, unfinished: bool) -> None:
         """Record the new files in the storage root, and note which are still pending and which contents represent them.
@@ -178,23 +211,20 @@ class FileCheck:
 
         The survey is `complete` only if it has covered every directory in time. Otherwise the node is not safe.
         """
-        until = time.monotonic() + seconds
         watcher = self._agent.ingestor.watcher
         if watcher is None:
             return
-        in_workspace = await self._agent.in_thread(self._in_workspace, until) if everywhere else []
-        is_fresh = await watcher.unprotected.read_all(until - time.monotonic(), everywhere=everywhere)
-        found = [*watcher.unprotected.groups, *(in_workspace or ())]
+        is_fresh = await watcher.unprotected.read_all(seconds, everywhere=everywhere)
+        found = [*watcher.unprotected.groups]
         if everywhere:
             found += await self._forgotten_files()
-        self.sizes = {group.example: group.size_bytes for group in found if group.whole or group.files == 1}
+        self.sizes |= {group.example: group.size_bytes for group in found if group.whole or group.files == 1}
         found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
         found += self._failed_files(found)
         found += self._watched
-        self.groups = [group for group in found if everywhere or group.reason in FAULTS]
+        self._surveyed = [group for group in found if everywhere or group.reason in FAULTS]
         has_covered_root = watcher.unprotected.complete or not everywhere
-        has_covered_workspace = in_workspace is not None
-        self.complete = is_fresh and has_covered_root and has_covered_workspace
+        self.complete = is_fresh and has_covered_root
 
     def _failed_files(self, found: list[Group]) -> list[Group]:
         """List the files whose ingestion failed during this check, unless `found` has a fault in their directory."""
@@ -204,22 +234,6 @@ class FileCheck:
             if path.rpartition("/")[0] not in reported_folders:
                 groups.append(_refused_file(path, why, 0))
         return groups
-
-    def _in_workspace(self, until: float) -> list[Group] | None:
-        """List the mirror workspace's unreplicated output files, or None on timeout. Runs in a thread."""
-        from node.mirror.outputs import outputs
-        from node.mirror.permissions import workspace_of
-
-        agent = self._agent
-        workspace = workspace_of(agent.fleet.routing_for(agent.node), agent.directory)
-        if not os.path.exists(workspace):
-            return []
-        self.directories.append(workspace)
-        own_folders = [os.path.realpath(folder) for folder in (agent.directory, agent.store.root)]
-        try:
-            return outputs(workspace, own_folders, until)
-        except TimeoutError:
-            return None
 
     async def _forgotten_files(self) -> list[Group]:
         """List users' files that are on disk and in the manifest but have no version, as after a node has rejoined."""

@@ -10,8 +10,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from node.agent.safety.files import FileCheck
+from node.agent.safety.nodes import is_default, other_nodes
 from node.agent.safety.repair import Resender, lost_among
 from node.agent.verifier.copies import CopyCheck
+from node.ingest.unprotected import Group
+from node.watch.threads import in_thread
 from protocol.errors import Code, Reason
 from protocol.events import Audit
 from protocol.verdict import STORE_UNCHECKED, Evidence, FileGroup, FileReport, Verdict, decide
@@ -24,6 +27,7 @@ STEP_SECONDS_MIN = 0.5  # for a probe, a survey or an audit, even if earlier ste
 PROBE_SECONDS_MAX = 3.0
 VERIFY_SECONDS_MIN = 1.0  # likewise for the comparison, which may need another snapshot
 OVERTIME_SECONDS = 2.0  # after the deadline, a check that is still running is abandoned
+OTHER_NODE = Reason(Code.UNCONFIRMED, "is another node of this machine; the command `spore safe` checks all of them")
 LAST_COPY = Reason(
     Code.UNCONFIRMED,
     "may have the last copy of a run's files, which their holders have lost; move it to another machine",
@@ -42,7 +46,7 @@ class Inspection:
         self._question = Audit(0, 0, tuple(ending), brief=brief)
         self._copies = CopyCheck(agent, self._question)
         self._store_trouble = STORE_UNCHECKED
-        self.files = FileCheck(agent)
+        self.files = FileCheck(agent, ignore)
 
     @property
     def evidence(self) -> Evidence:
@@ -57,15 +61,30 @@ class Inspection:
         report = FileReport(files.complete, files.pending, groups, files.awaits_verifier)
         return decide(replace(self.evidence, files=report, store_trouble=trouble, ignore=self._ignore, **more))
 
-    async def run(self, until: float) -> None:
-        """Run all checks for a machine that will be destroyed. Returns in time even if the storage mount hangs."""
-        await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until))
+    async def run(self, until: float, elsewhere: Sequence[str] | None = None, destinations: bool = False) -> None:
+        """Run all checks for a machine that will be destroyed. Returns in time even if the storage mount hangs.
 
-    async def _run(self, until: float) -> None:
+        A caller that asks the machine's other nodes too passes the directories that are verified `elsewhere`, and has
+        one node walk the `destinations` of SSH mirrors. For any other caller, those nodes are unprotected.
+        """
+        self.files.elsewhere = elsewhere or ()
+        self.files.with_destinations = destinations
+        await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until, is_alone=elsewhere is None))
+
+    def _note_other_nodes(self) -> None:
+        """Runs in a thread."""
+        directory = self._agent.directory
+        self.files.with_destinations = is_default(directory)
+        for node in other_nodes(directory):
+            self.files.outside.append(Group(str(node), "refused", OTHER_NODE, f"{node}/", files=1))
+
+    async def _run(self, until: float, is_alone: bool) -> None:
         """Record and verify the files, and then look for unprotected files while the copies are confirmed.
 
         A disk that is not healthy ends the check, which leaves the node unsafe.
         """
+        if is_alone:
+            await in_thread(self._note_other_nodes)
         self.files.recount(until)
         now = time.monotonic()
         is_disk_healthy = await self.ingest(now + (until - now) * INGEST_SHARE)
@@ -95,7 +114,7 @@ class Inspection:
         agent = self._agent
         resender = Resender(agent, ())
         while True:
-            resender.directories = await agent.watches.stored(with_ended_runs=not drain)
+            resender.directories = [*agent.watches.stored(), *self.files.stored]
             parts = (record.digest for each in resender.directories for record in each.records)
             question = replace(
                 self._question, drain=drain, copies=copies, represented=(*self.files.represented, *parts)

@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from node.agent.agent import Agent
+from node.agent.safety.files import FileCheck
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
+from node.agent.safety.unknown_content import unadopted
 from node.api import responses as r
 from node.api.handlers.backup import back_up_all, require_bucket
 from node.api.handlers.policy import PolicyHandler
@@ -27,15 +29,18 @@ from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from protocol import events as e
-from protocol.errors import Code, Reason, code_in
+from protocol.errors import Code, Reason, code_in, reason_of
 from protocol.fleet import matches_any
 from protocol.names import called, folder_name
 from protocol.replication.withholding import WITHHELD_MARK, own_copies
 from protocol.values import Record
 from protocol.verdict import EVERYTHING, Obstacle
+from storage.errors import StoreError
 
 if TYPE_CHECKING:
+    from node.ipc.json_types.artifacts import UnknownContent
     from node.ipc.json_types.nodes import Totals
+    from node.ipc.json_types.runs import Empty
 
 INGEST_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
 RECORD_SHARE = 0.25  # the share for waiting on the commit, if a bucket has to get the version
@@ -142,6 +147,9 @@ class SafetyHandler:
         ending: list[Any] | None = None,
         local: bool = False,
         brief: bool = False,
+        elsewhere: list[Any] | None = None,
+        destinations: bool = False,
+        user: int = 0,
     ) -> r.Safe:
         """Decide whether this machine and the nodes that match the patterns in `ending` can be destroyed without loss.
 
@@ -154,8 +162,11 @@ class SafetyHandler:
         if outside:
             require_bucket(self.agent)
         inspection = Inspection(agent, patterns, group, brief)
+        verified = elsewhere and _patterns("elsewhere", elsewhere)
+        if user and verified:  # the agent must not walk directories that another user names
+            verified = [path for path in verified if path in agent.watches.registry.places]
         asked = ask_members(agent, () if local else group, patterns, until)
-        _, members = await asyncio.gather(inspection.run(until), asked)
+        _, members = await asyncio.gather(inspection.run(until, verified, destinations), asked)
         backups = await self._outside_until(until) if outside else None
         required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
         verdict = inspection.verdict(group=members, required_backups=required)
@@ -167,12 +178,13 @@ class SafetyHandler:
         is_pair = ctx.policy_copies(None, agent.node) == 1
         response: r.Safe = {
             "safe": verdict.safe,
-            "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
+            "lost": [self._lost_row(obstacle, inspection.files) for obstacle in verdict.obstacles],
             "unprotected": self.unprotected.rows(groups[:ROWS_MAX]),
             "complete": inspection.files.complete,
             "seconds": round(time.monotonic() - began, 1),
             "why": verdict.why,
             "directories": inspection.files.directories,
+            "verified": inspection.files.compared,
             "confirmed": inspection.evidence.copies.confirmed,
             "ephemeral_only": verdict.ephemeral_only,
             "two_nodes": is_pair and not agent.fleet.states_min_copies(None, agent.node),
@@ -181,6 +193,17 @@ class SafetyHandler:
         if agent.external.buckets.each:
             response["buckets"] = True
         return {**response, "outside": backups} if backups else response
+
+    async def place(self, path: str, forget: bool, user: int) -> Empty:
+        try:
+            await self.agent.watches.set_place(path, user, is_checked=not forget)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+        return {}
+
+    async def unknown_content(self, root: str) -> list[UnknownContent]:
+        own_root = await asyncio.to_thread(self.agent.store.root.resolve)
+        return await unadopted(self.agent) if root == str(own_root) else []
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
         """Validate the patterns of nodes to destroy. Reject one that matches no node: a typo would skip a check."""
@@ -201,9 +224,11 @@ class SafetyHandler:
         row: r.Obstacle = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": why}
         return found or r.Backups(buckets=urls, artifacts=0, missing=[row], missing_count=1, unconfirmed=0, replaced=[])
 
-    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> r.Obstacle:
-        size = obstacle.size or sizes.get(obstacle.name, 0)
+    def _lost_row(self, obstacle: Obstacle, files: FileCheck) -> r.Obstacle:
+        size = obstacle.size or files.sizes.get(obstacle.name, 0)
         row: r.Obstacle = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
+        if obstacle.name in files.commands:
+            row["command"] = files.commands[obstacle.name]
         return {**row, "general": True} if obstacle.general else row
 
     async def _ingest_pending(self, seconds: float, path: str = "") -> dict[str, Reason]:

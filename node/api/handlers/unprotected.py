@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import json
+import os
 import re
 import shlex
 from collections.abc import Sequence
@@ -10,10 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.agent.agent import Agent
+from node.agent.safety.advice import name_for
 from node.api import responses as r
 from node.ingest.unprotected import WAITING, Group
 from protocol.errors import Code, Reason
-from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND
+from protocol.fleet import BUILT_IN_KINDS, RESERVED_KIND, WATCH_KIND
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
 KIND_CHARACTERS_MAX = 28  # a kind's name has at most 32, and may need a numeric suffix
@@ -60,17 +63,25 @@ class UnprotectedHandler:
             "since": group.since,
             "example": group.example,
             "add": line,
+            "ignore": group.ignore or _pattern_of(group),
         }
-        if group.reason == "no kind" and group.whole:  # other files of a mixed directory are protected where they are
+        if group.watch:
+            row["watch"] = group.watch
+        elif group.reason == "no kind" and group.whole:  # other files of a mixed directory are protected where they are
             row["watch"] = self._watch_command(self.agent.store.root / group.folder)
         return row
 
     def _watch_command(self, folder: Path) -> str:
         """Return the shell command that protects a directory. It must leave the places where spore itself writes."""
-        if not any(map(folder.is_relative_to, (self.agent.store.root, self.agent.directory))):
-            return f"spore watch {shlex.quote(str(folder))}"
         moved = f"~/{shlex.quote(folder.name)}"
-        return f"mv -iT {shlex.quote(str(folder))} {moved} && spore watch {moved}"
+        command = f"mv -iT {shlex.quote(str(folder))} {moved} && spore watch {moved}"
+        if self.agent.core.ctx.scope:
+            command += f" --name {shlex.quote(name_for(self.agent, WATCH_KIND, str(folder)))}"
+        return command
+
+
+def _pattern_of(group: Group) -> str:
+    return glob.escape(group.example) if group.files == 1 else os.path.join(glob.escape(group.folder), "*")
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:

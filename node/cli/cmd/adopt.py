@@ -33,7 +33,7 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     LEFT is the data directory of a stopped node, a root, or a backup that agents wrote: a directory, or an s3://, gs://
     or az:// URL. It may be a copy, and read-only. Artifacts with enough live copies, and deleted or superseded
     versions, are skipped. A run from another cluster's disk becomes NAME-adopted-1 if its name is taken. Exits 1 if an
-    artifact could not be read or imported.
+    artifact could not be read or imported. In this node's own root, content without a record becomes file/recovered-*.
     """
     from node.workflows.adopt import adopt_from
 

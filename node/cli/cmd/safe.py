@@ -1,5 +1,6 @@
-"""`spore safe`: ask the agent whether this machine can be destroyed without data loss, and print the answer."""
+"""`spore safe`: ask the agents whether this machine can be destroyed without data loss, and print the answer."""
 
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -8,17 +9,11 @@ import click
 from node.cli.cmd.flush import FLUSH_SECONDS
 from node.cli.options import SECONDS, command
 from node.cli.views.artifacts import print_reasons, print_unprotected
-from node.ipc.address import SECOND_NODES
-from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, plain, print_json
-from node.workflows.background import has_identity
 from node.workflows.errors import row_code
-from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
-from node.workflows.safety import request_verdict
+from node.workflows.machine_safety import directory_option, machine_verdict
 from protocol.errors import Code, Reason
-
-GRACE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
 
 
 # JSON: Safe
@@ -48,42 +43,22 @@ def safe(
 ) -> None:
     """Check whether this machine can be destroyed without data loss.
 
-    Ingests new files, replicates them, and has other nodes confirm their copies. Exits 0 only if nothing would be lost.
+    Walks every directory that spore was pointed at, replicates new files, and has other nodes confirm their copies.
+    Exits 0 only if nothing would be lost. Otherwise it prints the commands that protect or dismiss the files.
     """
     given = {"ignore": list(ignore), "ending": list(ending), "local": local, "outside": outside}
     arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
-    for node in [*_other_nodes(directory), directory]:
-        facts = _verdict(node, deadline, outside, arguments)
-        if not facts["safe"]:
-            break
+    facts = machine_verdict(directory, arguments)
     if as_json:
         print_json(facts)
     elif facts["safe"]:
         print("\n".join(map(plain, _describe_safe(facts))))
     else:
         _print_unsafe(facts)
+        _print_dismissal(facts, arguments, directory)
     if not facts["safe"]:
         why = _failure(facts)
         raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
-
-
-def _other_nodes(directory: Path) -> list[Path]:
-    """Return the data directories of this machine's other nodes, whether `directory` is its first or a second one."""
-    above = directory.parent.parent
-    first = above if directory.parent.name == SECOND_NODES and has_identity(above) else directory
-    return [node for node in (first, *first.glob(f"{SECOND_NODES}/*")) if node != directory and has_identity(node)]
-
-
-def _verdict(directory: Path, deadline: float, outside: bool, arguments: dict[str, Any]) -> dict[str, Any]:
-    try:
-        with (
-            Client(directory, deadline + GRACE_SECONDS) as client,
-            watching(directory, ProgressLine("safe"), uploading if outside else ReplicationProgress()),
-        ):
-            return request_verdict(client, arguments)
-    except TimeoutError:
-        message = "not safe to destroy this machine: its agent did not answer in time; see its log"
-        raise CommandError(message, code=Code.TIMEOUT) from None
 
 
 def _describe_safe(facts: dict[str, Any]) -> list[str]:
@@ -135,6 +110,21 @@ def _print_unsafe(facts: dict[str, Any]) -> None:
     shown = {row["name"] for row in missing[:LISTED_MAX]}
     print_reasons("not in the bucket", missing)
     print_reasons("would be lost", [row for row in facts["lost"] if row["name"] not in shown])
+    for line in {row["command"] for row in facts["lost"] if "command" in row}:
+        print(f"to protect the content that the manifest does not know:\n  {plain(line)}")
     if groups := facts["unprotected"]:
         sums = {key: sum(group[key] for group in groups) for key in ("files", "bytes")}
         print_unprotected({**sums, "complete": True, "groups": groups})
+
+
+def _print_dismissal(facts: dict[str, Any], arguments: dict[str, Any], directory: Path) -> None:
+    """Print the same question with the patterns that dismiss the unprotected files. An older agent states none."""
+    patterns = [group["ignore"] for group in facts["unprotected"] if "ignore" in group]
+    if not patterns:
+        return
+    words = ["spore", "safe", *(f"--{flag}" for flag in ("local", "outside") if flag in arguments)]
+    for nodes in arguments.get("ending", ()):
+        words += ["--with", nodes]
+    for pattern in dict.fromkeys([*arguments.get("ignore", ()), *patterns]):
+        words += ["--ignore", pattern]
+    print(f"to accept the loss of the unprotected files:\n  {plain(shlex.join(words) + directory_option(directory))}")

@@ -10,16 +10,25 @@ from node.render.text import plain, print_result
 
 
 # JSON: WatchRow
-@command("spore unwatch outputs", "spore unwatch run7")
+# JSON with `--forget`: Empty
+@command("spore unwatch outputs", "spore unwatch run7", "spore unwatch --forget /data/imagenet")
 @click.argument("target", metavar="NAME|PATH")
-def unwatch(target: str, directory: Path, as_json: bool) -> None:
+@click.option("--forget", is_flag=True, help="Accept the loss of the directory: `spore safe` no longer checks it.")
+def unwatch(target: str, forget: bool, directory: Path, as_json: bool) -> None:
     """Stop watching a directory.
 
     Its snapshots stay in the cluster until `spore rm watch/NAME`. Changes that are in no snapshot yet are not saved;
-    `spore watch PATH --wait` saves them first.
+    `spore watch PATH --wait` saves them first. `spore safe` goes on checking the directory.
     """
     path = os.path.realpath(os.path.expanduser(target))
-    is_path = any(row["watched"] and row["path"] == path for row in ask(directory, "watches"))
+    watched = {row["name"]: row["path"] for row in ask(directory, "watches") if row["watched"]}
+    is_path = path in watched.values()
+    if forget:
+        if is_path or target in watched:
+            path = ask(directory, "unwatch", name=path if is_path else target)["path"]
+        answer = ask(directory, "place", path=path, forget=True)
+        print_result(answer, as_json, f"`spore safe` no longer checks {plain(path)}")
+        return
     row = ask(directory, "unwatch", name=path if is_path else target)
     name = plain(row["name"])
     print_result(

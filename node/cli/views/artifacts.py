@@ -23,7 +23,7 @@ def print_unprotected(facts: dict[str, Any]) -> None:
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])
     if len(groups) > LISTED_MAX:
         print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` lists all")
-    if commands := [group["watch"] for group in shown if group.get("watch")]:
+    if commands := dict.fromkeys(group["watch"] for group in groups if group.get("watch")):
         print("to protect a whole directory without changing the hosts file, watch it outside the root:")
         for command in commands:
             print(f"  {plain(command)}")

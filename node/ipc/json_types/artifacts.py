@@ -110,3 +110,9 @@ class AdoptedStream(TypedDict):
     unsafe_holds: list[UnsafeHold]
     damage: str  # why the current snapshot is not among them
     warnings: list[str]
+
+
+class UnknownContent(TypedDict):
+    path: str  # below the root
+    size: int
+    name: str  # it counts as adopted once an artifact has this name

@@ -11,5 +11,5 @@ verifies them in `staging`, and `commit` renames them into place. docs/internals
 # Each module imports only from those before it.
 MODULES = (
     "channel", "sqlite_files", "attributes", "disk", "access", "folder", "tree", "globs", "source_file", "sender",
-    "index", "destination", "staging", "generations", "commit", "receiver", "service",
+    "index", "destination", "staging", "generations", "commit", "receiver", "user_lists", "service",
 )  # fmt: skip

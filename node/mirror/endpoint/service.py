@@ -19,6 +19,7 @@ from node.mirror.endpoint.globs import Matches, split_glob
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
+from node.mirror.endpoint.user_lists import DESTINATIONS, add_to_list
 
 NAMED_MAX = 3  # paths listed in one event
 PRIVATE = "the path is private to its owner; only root and the agent's user may fetch it"
@@ -66,6 +67,8 @@ def describe_source(tree: Tree, typed: str) -> Head:
 
 def _receive(channel: Channel, request: Head, access: Access) -> None:
     place = Destination(request, access)
+    if place.options.mirror and not (place.options.dry or access.who):  # an agent knows where its mirrors may write
+        add_to_list(DESTINATIONS, place.path)
     receiver = Receiver(channel, place, partial(_log_commit, place))
     channel.send({"path": place.path, "owner": place.owner})
     receiver.serve()

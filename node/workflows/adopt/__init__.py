@@ -18,8 +18,11 @@ def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[
 
             return delivery, restore(delivery, source, directory)
         from node.workflows.adopt.from_disk import adopt_disk
+        from node.workflows.adopt.own_root import adopt_unknown_content
 
-        return delivery, adopt_disk(delivery, source, root)
+        errors = adopt_disk(delivery, source, root)
+        adopt_unknown_content(delivery, source)
+        return delivery, errors
 
 
 def adopt_stream(directory: Path, name: str) -> bool:

@@ -33,7 +33,7 @@ def test_results_fetched_into_the_source_survive_its_cleanup(here: Path, there: 
     mirrored(write(here, results), write(there, results), whole=whole)
     shutil.rmtree(here / "out")
     assert kept(write(here, {"score": b""}), there, whole=whole) == results
-    assert sum(group.files for group in outputs(str(there.parent), [str(here)], math.inf)) == 2
+    assert len([*outputs(str(there.parent), [str(here)], math.inf)]) == 2
     assert read(there) == read(here)
     assert kept(write(here, {"score": b"1"}), there, whole=whole) == {}
 
@@ -97,8 +97,8 @@ def test_an_earlier_generation_keeps_job_output_and_safe_reports_it(here: Path, 
     for number in range(5):
         mirrored(write(here, {"a": b"x" * number}), there, whole=True)
     write(there, {"lib/__pycache__/b.pyc": b"made again"})
-    (group,) = outputs(str(there.parent), (), math.inf)
-    assert (group.files, (tmp_path / group.example).read_bytes()) == (1, b"first job")
+    (output,) = outputs(str(there.parent), (), math.inf)
+    assert Path(output).read_bytes() == b"first job"
 
 
 def test_sqlite_never_opens_the_source_database(here: Path, there: Path) -> None:

@@ -1,0 +1,59 @@
+"""Finds this user's nodes on this machine.
+
+A data directory contains those of its second nodes, and the private nodes of `spore run --to`. The default directory
+stands for the whole machine. Any other one stands only for the nodes in it, so that one host can run a test cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from node.ipc.address import SECOND_NODES, default_folder
+from node.mirror.endpoint.user_lists import NODES, add_to_list, listed
+
+PRIVATE_NODES = "runs"
+_PRIVATE_NAME = re.compile(r".+-[0-9a-f]{8}(\.\w*)?|\..+")  # a hidden one only reads, for one command
+
+
+def is_private(directory: Path) -> bool:
+    return directory.parent.name == PRIVATE_NODES and _PRIVATE_NAME.fullmatch(directory.name) is not None
+
+
+def _is_node(directory: Path) -> bool:
+    return os.path.exists(directory / "identity/node.pem")
+
+
+def outermost(directory: Path) -> Path:
+    """Return the real path of the data directory that contains a node's."""
+    directory = directory.resolve()
+    while is_private(directory) or (directory.parent.name == SECOND_NODES and _is_node(directory.parent.parent)):
+        directory = directory.parent.parent
+    return directory
+
+
+def is_default(directory: Path) -> bool:
+    with suppress(RuntimeError):  # the user has no home directory
+        return outermost(directory) == default_folder().resolve()
+    return False
+
+
+def note_node(directory: Path) -> None:
+    """Let a `spore safe` that names no data directory find this one. A hung home directory delays nothing."""
+
+    def note() -> None:
+        if not is_default(directory):
+            add_to_list(NODES, str(outermost(directory)))
+
+    threading.Thread(target=note, name="spore-nodes", daemon=True).start()
+
+
+def other_nodes(directory: Path) -> list[Path]:
+    """Return the data directories of the nodes that are destroyed with this one. Raises OSError."""
+    found = [outermost(directory), *map(Path, listed(NODES) if is_default(directory) else ())]
+    for pattern in (f"{SECOND_NODES}/*", f"{PRIVATE_NODES}/[!.]*"):
+        found += [inner for each in found for inner in each.glob(pattern)]
+    return sorted(filter(_is_node, {*found} - {directory.resolve()}))

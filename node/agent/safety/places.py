@@ -1,0 +1,229 @@
+"""Walks the places outside the root, and finds the files that no snapshot has.
+
+A place is a directory that spore was pointed at: by a watch, a run, a restore or a mirror. Places may overlap, so a
+file is safe if any of them stores it. A symlink is safe if it leads into a place, whose check then covers its target.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.agent.safety.advice import watch_command
+from node.agent.safety.nodes import outermost
+from node.agent.verifier.directory import Comparison
+from node.ingest.unprotected import Group
+from node.mirror.endpoint.destination import beside
+from node.mirror.endpoint.user_lists import DESTINATIONS, listed
+from node.mirror.outputs import outputs
+from node.mirror.permissions import workspace_of
+from node.runtime.context import DISK_ERRORS
+from node.watch.exclusions import Scope, included_entries
+from node.watch.registry import Registration
+from node.watch.sources import StoredDirectory
+from node.watch.stored_listing import read_listing
+from protocol.errors import Code, Reason, SporeError
+from protocol.streams.order import snapshots_of
+from protocol.streams.summary import Summary, snapshot_id, taken_at
+from protocol.values import Record
+from protocol.verdict import ignores_directory
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+UNSTORED = Reason(Code.NO_MATCHING_KIND, "is in no snapshot, and its directory is not watched")
+UNSENT = Reason(Code.NO_MATCHING_KIND, "no mirror sent it, and no snapshot has it")
+EXACT_PATTERNS_MAX = 20  # further groups are dismissed with their whole place, so that the command stays short
+TARGET_FILES_MAX = 1_000  # are measured behind a symlink, which may lead to a large data set
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """A snapshot that may have the files of a directory which is not watched now."""
+
+    registration: Registration
+    records: Sequence[Record]
+    restored_ns: int  # when it was restored into the directory, or 0
+
+
+class Places:
+    """One walk of this node's places. Create it on the event loop, and call `walk` in a thread.
+
+    Other nodes of this machine have verified the directories `elsewhere`. `until` is a monotonic time.
+    """
+
+    def __init__(self, agent: Agent, ignore: Sequence[str], elsewhere: Collection[str], until: float) -> None:
+        self._agent = agent
+        self._ignore = ignore
+        self._until = until
+        self._watched = agent.watches.directories()
+        self._verified = {*self._watched, *elsewhere}
+        registry = agent.watches.registry
+        self._forgotten = {path for path, name in registry.places.items() if name is None}
+        self._unwatched = sorted(registry.places.keys() - self._forgotten - self._verified, reverse=True)
+        self._snapshots: defaultdict[str, list[_Snapshot]] = defaultdict(list)
+        self._names: dict[str, str] = {}  # by directory: the stream that a watch of it would continue
+        for registration in registry.registrations_of(self._unwatched):
+            self._note_snapshot(registration)
+        self._own = {os.path.realpath(each) for each in (agent.directory, agent.store.root)}
+        self._accounted: set[str] = set()  # the files that are stored, or reported
+        self._links: dict[str, str] = {}  # the place of each symlink
+        self.current = ""  # the place that is being read
+        self.compared: list[str] = []  # the directories that have files and are not watched
+        self.mirrors: list[str] = []
+        self.stored: list[StoredDirectory] = []  # the snapshots whose copies must be confirmed
+        self.groups: list[Group] = []
+
+    def _note_snapshot(self, registration: Registration) -> None:
+        """Choose the snapshot that a directory wrote last, else the one restored into it, else the current one."""
+        view = self._agent.core.streams
+        name = registration.name
+        kept = snapshots_of(view, name)
+        own = [index for index in kept if Summary.of(index).watch == registration.id]
+        own += [index for index in kept if snapshot_id(index) == registration.parent]
+        for index in (own or kept)[:1]:
+            snapshot = _Snapshot(registration, view.whole(index) or [index], registration.restored_ns if own else 0)
+            self._snapshots[registration.path].append(snapshot)
+            is_writer = Summary.of(index).watch == registration.id or registration.is_attempt
+            is_live = name in self._agent.watches.active or self._agent.runs.live_node(name)
+            if is_writer and own[:1] == kept[:1] and not (is_live or registration.job):
+                self._names.setdefault(registration.path, name)
+
+    def walk(self, with_destinations: bool) -> None:
+        """Fill `groups` and `stored`. `with_destinations` adds the user's SSH mirrors. Raises OSError."""
+        for top in self._verified:
+            self._accounted.update(self._files(top))
+        unwatched = {top: list(self._files(top)) for top in self._unwatched}  # inner directories first
+        for top, files in unwatched.items():
+            for snapshot in self._snapshots[top]:
+                if not self._accounted.issuperset(files):
+                    self._compare(top, files, snapshot)
+        for top, files in unwatched.items():
+            self._report(top, top, files, UNSTORED)
+        self.compared = [top for top, files in unwatched.items() if files]
+        mirrors = self._mirrors(with_destinations)
+        for top, shown in mirrors.items():
+            if not ignores_directory(shown, self._ignore):
+                self._report(top, shown, self._unsent(top), UNSENT)
+        self.mirrors += filter(os.path.exists, mirrors)
+        places = {*self._verified, *unwatched, *mirrors, *self._forgotten, os.path.realpath(self._agent.store.root)}
+        for link, top in list(self._links.items()):
+            self._follow(link, top, places)
+
+    def _files(self, top: str, but: Collection[str] = ()) -> Iterator[str]:
+        """Yield the files, symlinks and unreadable directories that the ignore rules include, and note the symlinks."""
+        self.current = top
+        folders: list[tuple[str, Scope]] = [("", ())]
+        while folders:
+            if time.monotonic() > self._until:
+                raise TimeoutError
+            folder, outer = folders.pop()
+            full = os.path.normpath(os.path.join(top, folder))
+            if full in self._own or full in but:
+                continue
+            try:
+                for path, entry, scope in included_entries(top, folder, outer, lambda path, entry: True):
+                    file = os.path.join(top, path)
+                    if entry.is_symlink():
+                        self._links[file] = top
+                        yield file
+                    elif entry.is_dir():
+                        folders.append((path, scope))
+                    elif entry.is_file():
+                        yield file
+            except (FileNotFoundError, NotADirectoryError):
+                if os.path.isfile(full):
+                    yield full
+            except OSError:
+                yield full
+
+    def _compare(self, top: str, files: list[str], snapshot: _Snapshot) -> None:
+        """Account for the files that a snapshot has. One whose listing cannot be read has none."""
+        self.current = top
+        try:
+            listing = read_listing(self._agent, snapshot.records)
+        except (SporeError, *DISK_ERRORS):
+            return
+        taken_ns = int(taken_at(snapshot.records[-1]) * 1e9)
+        prefix = os.path.join(top, "")
+        others = {path.removeprefix(prefix) for path in (*self._own, *self._accounted.intersection(files))}
+        hashed = self._agent.watches.hashed[top]
+        terms = (top, listing, taken_ns, snapshot.restored_ns, others, hashed, nullcontext, self._until)
+        differing = Comparison(*terms).differences()
+        # The copy of a database has its commits, but need not have its bytes.
+        stored_ns = max(taken_ns, snapshot.restored_ns)
+        older = {path: written for path, written in differing.items() if _status(prefix + path)[1] <= stored_ns}
+        lacking = (differing.keys() - older.keys()) | Comparison(*terms).unrepaired(older).keys()
+        self._accounted |= {*files} - {os.path.normpath(prefix + path) for path in lacking}
+        self.stored.append(StoredDirectory(top, snapshot.records))
+
+    def _mirrors(self, with_destinations: bool) -> dict[str, str]:
+        """Return the directories that mirrors write to, each with the name under which it is reported."""
+        agent = self._agent
+        routing = agent.fleet.routing_for(agent.node)
+        paths = [agent.directory / os.path.expanduser(path) for path, writable in routing.allowed_paths if writable]
+        tops = [*map(os.path.realpath, paths)]
+        for destination in listed(DESTINATIONS) if with_destinations else ():
+            tops += [destination, beside(destination)]  # a job may still write in an earlier generation
+        workspace = workspace_of(routing, agent.directory)
+        return {workspace: "workspace"} | {top: top for top in tops if top != workspace}
+
+    def _unsent(self, top: str) -> Iterator[str]:
+        """Yield the files that no mirror has sent, and note the symlinks."""
+        self.current = top
+        but = {*self._own, *self._forgotten, str(outermost(self._agent.directory))}
+        for path in outputs(top, but, self._until):
+            if os.path.islink(path):
+                self._links[path] = top
+            else:
+                yield path
+
+    def _report(self, top: str, shown: str, files: Iterable[str], why: Reason) -> None:
+        """Group the files that are not accounted for by their directory directly below the place."""
+        by_folder = defaultdict(list)
+        for file in sorted({*files} - self._accounted):
+            first, has_more, _ = file[len(top) + 1 :].partition("/")
+            by_folder[f"{shown}/{first}" if has_more else shown].append(file)
+        for folder, paths in by_folder.items():
+            self._accounted.update(paths)
+            group = Group(folder, "no kind", why, shown + paths[0][len(top) :], len(paths), _size(paths))
+            common = top if top in self._names else os.path.commonpath(paths)
+            self._add(group, common, shown)
+
+    def _follow(self, link: str, top: str, places: set[str]) -> None:
+        """Report a symlink that leads to files outside all places."""
+        target = os.path.realpath(link)
+        if not places.isdisjoint([target, *map(str, Path(target).parents)]):
+            return
+        if files := list(islice(self._files(target, but=places), TARGET_FILES_MAX)):
+            why = Reason(Code.UNSUPPORTED_FILE, f"is a symlink to {target}, which is not protected")
+            self._add(Group(os.path.dirname(link), "link", why, link, 1, _size(files)), target, top)
+
+    def _add(self, group: Group, path: str, shown: str) -> None:
+        """Report a group, with the command that protects `path` and the pattern that dismisses the group."""
+        folder = path if os.path.isdir(path) else os.path.dirname(path)
+        if folder not in self._watched:  # or else its ignore rules exclude the files
+            group.watch = watch_command(self._agent, folder, self._names.get(folder, ""))
+        if len(self.groups) >= EXACT_PATTERNS_MAX and group.example != shown:
+            group.ignore = f"{glob.escape(shown)}/*"
+        self.groups.append(group)
+
+
+def _size(paths: Iterable[str]) -> int:
+    return sum(_status(path)[0] for path in paths)
+
+
+def _status(path: str) -> tuple[int, int]:
+    """Return a file's size and ctime. One that cannot be examined counts as empty and new."""
+    with suppress(OSError):
+        status = os.lstat(path)
+        return status.st_size, status.st_ctime_ns
+    return 0, time.time_ns()

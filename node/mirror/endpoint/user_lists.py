@@ -1,0 +1,33 @@
+"""The user's lists of directories that no data directory knows of, which `spore safe` reads.
+
+They ignore $XDG_STATE_HOME, because sshd, a service manager and a shell would not agree on it.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+FOLDER = "~/.local/state/spore"
+NODES = "nodes"  # the data directories of agents, apart from the default one
+DESTINATIONS = "destinations"  # of the mirrors that arrived without an agent
+
+
+def listed(name: str) -> list[str]:
+    """Return the paths in a list. Raises OSError."""
+    try:
+        with open(os.path.expanduser(f"{FOLDER}/{name}"), "rb") as file:
+            return [path for path in os.fsdecode(file.read()).split("\0")[:-1] if path]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def add_to_list(name: str, path: str) -> None:
+    """Append an absolute path. A home directory that cannot be written must stop neither an agent nor a mirror."""
+    folder = os.path.expanduser(FOLDER)
+    with suppress(OSError):
+        if os.path.isabs(folder) and path not in listed(name):
+            os.makedirs(folder, 0o700, exist_ok=True)
+            with open(f"{folder}/{name}", "ab", buffering=0) as file:
+                file.write(os.fsencode(f"\0{path}\0"))  # the first NUL ends an entry that a full disk has cut short
+                os.fsync(file.fileno())
