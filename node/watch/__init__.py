@@ -8,5 +8,6 @@
      For `spore run`, `run_reader` extends it: `saves` groups the files of any format, and `save_gate` admits them.
   3. `capture` decides about each file. `file_store`, `databases`, `continuous` and `parts` store the content.
   4. `staging` enters the batches into the listing. `removals` and `lost_parts` remove entries from it.
+  5. In a flush, `unfinished` stores the files that are still pending as `NAME~incomplete`.
 - `exclusions` and `access` decide which files are read. `protocol.streams` decides which snapshots are kept.
 """

@@ -26,7 +26,7 @@ from node.watch.access import Access
 from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.databases import Database, Databases
-from node.watch.deferral import CHANGING, CUT_OFF, OPEN, PACED, Deferred
+from node.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
 from node.watch.lags import WatchedLags
 from node.watch.pacing import Pacing
@@ -245,7 +245,7 @@ class Capture:
             raise Deferred(OPEN, 1.0)
         self.pacing.begin_copy(path, file.status.st_size, OPEN, self.settings)
         if self._is_finished_version(old):
-            entry = self.files.store_beside(file, _path_of_copy(path, OPEN))
+            entry = self.files.store_beside(file, self.path_of_copy(path))
             return Captured(entry, may_be_torn=True, had_writer=True, copy_of=path)
         return Captured(self.files.store(file), may_be_torn=True, had_writer=True)
 
@@ -259,7 +259,7 @@ class Capture:
         """
         is_abandoned = check.integrity is _Integrity.ABANDONED
         if is_abandoned and self._is_finished_version(old):
-            entry = self.files.store_beside(file, _path_of_copy(file.path, CUT_OFF))
+            entry = self.files.store_beside(file, self.path_of_copy(file.path))
             return Captured(entry, copy_of=file.path)
         is_save = check.is_save and not is_abandoned
         if is_save:
@@ -319,10 +319,19 @@ class Capture:
         """
         return self.copy(folder_fd, path, path + NEVER_FINISHED if is_beside else path)
 
+    def path_of_copy(self, path: str) -> str:
+        """Return `NAME~incomplete`, with a further suffix if a restore has created that. Raises Deferred."""
+        copy = path + NEVER_FINISHED
+        while os.path.lexists(f"{self._access.root}/{copy}"):
+            copy += NEVER_FINISHED
+        if path_problem(copy):
+            raise Deferred(NAME_TOO_LONG, 10.0)
+        return copy
+
     def copy(self, folder_fd: int, path: str, entry_path: str) -> Captured:
         """Copy a regular file as it is, to be listed as `entry_path`. Raises the same errors as `read`."""
         if path_problem(entry_path):
-            raise Deferred(OPEN, 10.0)
+            raise Deferred(NAME_TOO_LONG, 10.0)
         fd = os.open(name_of(path), FILE_FLAGS, dir_fd=folder_fd)
         try:
             status = os.fstat(fd)
@@ -357,10 +366,3 @@ def _read_symlink(folder_fd: int, path: str) -> Captured:
     status = os.lstat(name, dir_fd=folder_fd)
     target = os.readlink(name, dir_fd=folder_fd)
     return Captured(Entry(path, stamp_of(status), "l", 0o777, status.st_mtime_ns, target))
-
-
-def _path_of_copy(path: str, why: Reason) -> str:
-    """Return `NAME~incomplete`, the entry for an unfinished file. Raises Deferred with `why` if that is too long."""
-    if path_problem(path + NEVER_FINISHED):
-        raise Deferred(why, 10.0)
-    return path + NEVER_FINISHED

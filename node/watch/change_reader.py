@@ -20,7 +20,7 @@ from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, TRACKERS, Inspection, inspect, mark_of
 from node.watch.deferral import CHANGING, OPEN, UNCLOSED, Deferred, failure_of
 from node.watch.file_sets import FileSet, FileState
-from node.watch.paths import is_within, name_of, parent_of
+from node.watch.paths import is_within, name_of, parent_of, with_parents
 from node.watch.readiness import QuietTimes, require_abandoned, require_settled
 from node.watch.scan import Changes, FolderChanges, Scanner
 from node.watch.settings import Settings
@@ -103,8 +103,14 @@ class ChangeReader:
             raise OutOfTime
 
     def _require_listed(self, folder: str) -> None:
-        """Raise Deferred if a directory is not in the listing yet, because no entry can be listed below it."""
+        """Raise Deferred if a directory is not in the listing yet, because no entry can be listed below it.
+
+        In an interrupted save it never will be, so the save's reason applies.
+        """
         if folder not in self._listing.folders:
+            for why in map(self._update.pending.get, with_parents(folder)):
+                if why and why.code is Code.CHECKPOINT_INCOMPLETE:
+                    raise Deferred(why, 10.0)
             raise Deferred(CHANGING, 0.05)
 
     # --- checkpoint directories ---

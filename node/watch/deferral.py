@@ -11,7 +11,7 @@ OPEN = Reason(Code.FILE_IN_USE, "is open for writing")
 CHANGING = Reason(Code.FILE_CHANGING, "is still changing")
 PACED = Reason(Code.QUEUED, "has changed since its last copy, and is copied periodically")
 QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
-CUT_OFF = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it is cut off")
+NAME_TOO_LONG = Reason(Code.UNSUPPORTED_FILE, "is unfinished, and its name is too long for a copy; rename it")
 NO_FILES = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: it has no files")  # so nothing in it can be lost
 UNCLOSED = Reason(Code.CHECKPOINT_INCOMPLETE, "is incomplete: its program did not finish writing it")
 

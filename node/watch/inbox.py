@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -17,6 +18,7 @@ class Request:
     needs_full_scan: bool = False
     has_writer_ended: bool = False  # no command is writing, so no file has to settle
     has_writer_succeeded: bool = False  # nothing will complete a checkpoint that seems incomplete
+    unstored: Collection[str] = ()  # see `Settings`
     choice: Choice | None = None  # a command starts after this update, and its reads are to be watched
     done: asyncio.Event = field(default_factory=asyncio.Event)
 

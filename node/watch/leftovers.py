@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from node.runtime.context import AgentContext
 from node.watch.registry import Registration
 from protocol.effects import Report
-from protocol.errors import Code
+from protocol.errors import Code, Reason
 from protocol.streams import order
 from protocol.streams.lease_record import RESULT_LEAD
 
@@ -66,7 +66,14 @@ async def was_overwritten(context: AgentContext, registration: Registration) -> 
 
 
 async def store_last_saves(context: AgentContext, watch: Watch) -> bool:
-    """Take a snapshot, and return whether it lacks nothing but checkpoints that nobody will complete."""
+    """Take a snapshot, and return whether it has all files, if only as `NAME~incomplete`."""
     until = context.loop.time() + SNAPSHOT_SECONDS
     behind = await watch.snapshot_now(until, {Code.QUEUED: until, Code.FILE_CHANGING: until})
-    return all(why.code is Code.CHECKPOINT_INCOMPLETE for why in behind.values())
+    if behind:
+        behind = await watch.snapshot_now(until, {Code.QUEUED: until}, unstored=behind)
+    return not without_incomplete(behind)
+
+
+def without_incomplete(pending: dict[str, Reason]) -> dict[str, Reason]:
+    """Drop the saves that nobody will complete. The verifier reports their files until they have copies."""
+    return {path: why for path, why in pending.items() if why.code is not Code.CHECKPOINT_INCOMPLETE}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 
 def parent_of(path: str) -> str:
     return path.rpartition("/")[0]
@@ -20,3 +22,8 @@ def with_parents(path: str) -> list[str]:
 def is_within(path: str, top: str) -> bool:
     """Whether a path is `top` or is below it."""
     return not top or path == top or path.startswith(f"{top}/")
+
+
+def is_within_any(path: str, tops: Container[str]) -> bool:
+    """Whether a path is one of `tops`, or is below one of them."""
+    return any(above in tops for above in ("", *with_parents(path)))

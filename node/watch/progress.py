@@ -49,6 +49,7 @@ class Progress:
         self._highest_numbers = known
         self._registration = registration
         self._probe = probe
+        self._copies: list[str] = []  # the next attempt drops them, which must not look like a regression
         self._has_diverged = False  # it has loaded another checkpoint, or automatic resume has declined the newest
         self._may_warn = False  # the command was given a checkpoint, and has not been found to start over
         index = listing.index
@@ -111,6 +112,7 @@ class Progress:
 
     def after_update(self, update: Update, is_replaced: bool) -> None:
         """Judge the saves that an update has found, and give them their depths. Runs in the watch's thread."""
+        self._copies = update.copies
         self._changes.saved |= update.saved
         self._changes.replaced |= is_replaced
         index = self._listing.index
@@ -195,8 +197,8 @@ class Progress:
             save=save,
             change=change,
             files=listing.files,
-            size=listing.size,
-            loose=max(0, listing.files - checkpoint_files),
+            size=listing.size - sum(map(listing.size_of, self._copies)),
+            loose=max(0, listing.files - checkpoint_files - sum(map(listing.files_in, self._copies))),
             checkpoint="" if newest is None else shortened(newest or "."),
             step=-1 if step is None else step,
             save_size=checkpoint_bytes // max(1, step_count),

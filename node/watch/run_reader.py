@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -24,7 +24,7 @@ from node.watch.deferral import CHANGING, OPEN, Deferred, failure_of
 from node.watch.mixed_saves import MixedSaves
 from node.watch.paths import is_within, name_of, parent_of, with_parents
 from node.watch.readiness import QuietTimes
-from node.watch.save_gate import Interrupted, was_written_last
+from node.watch.save_gate import was_written_last
 from node.watch.save_names import is_report, numbers_in, pattern_of, resembles_pointer, resembles_save
 from node.watch.saves import Save, SaveFinder
 from node.watch.scan import Changes, FolderChanges
@@ -78,8 +78,6 @@ class RunReader(ChangeReader):
             return
         is_current = step in (save, *save.halves) and step.mtime > save.mtime - PAUSE_SECONDS
         if is_current and self._capture.save_gate.may_wait_for(save, step.last_written):
-            if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
-                self._keep_copies(save, save.files.keys() - step.files.keys())
             raise failure
         self._update.defer(step.folder, failure.why, failure.seconds)
 
@@ -89,20 +87,12 @@ class RunReader(ChangeReader):
         gate = self._capture.save_gate
         record = self._staging.unclosed
         is_one_save = resembles_save(path) or matches(self._settings.checkpoint_globs, path)
-        try:
-            if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
-                gate.require_closed(save, record)
-                gate.require_undoubted(save, self._finder, record, self._settings)
-            if state.is_unconfirmed:
-                state = self._without_framework(save, state)
-            state = super()._require_ready(path, state, changes, quiet_seconds)
-        except Interrupted as interrupted:
-            self._keep_copies(save, interrupted.worth_keeping)
-            raise
-        except Deferred as deferred:
-            if deferred.why.code is Code.CHECKPOINT_INCOMPLETE and not was_written_last(save, record):
-                self._keep_copies(save, save.files)  # the command went on after it, so it may be finished
-            raise
+        if save.files and is_one_save and (state.is_unconfirmed or not (state.lacks or state.marked)):
+            gate.require_closed(save, record)
+            gate.require_undoubted(save, self._finder, record, self._settings)
+        if state.is_unconfirmed:
+            state = self._without_framework(save, state)
+        state = super()._require_ready(path, state, changes, quiet_seconds)
         gate.note_stored(save)
         return state
 
@@ -147,12 +137,8 @@ class RunReader(ChangeReader):
         """Stage a save as one batch. Overwritten and small files are read first, before the next save changes them."""
         gate = self._capture.save_gate
         self._require_listed(parent_of(save.paths[0]))
-        try:
-            gate.require_closed(save, self._staging.unclosed)
-            gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
-        except Interrupted as interrupted:
-            self._keep_copies(save, interrupted.worth_keeping)
-            raise
+        gate.require_closed(save, self._staging.unclosed)
+        gate.require_undoubted(save, self._finder, self._staging.unclosed, self._settings)
         members = save.members or [save]
         checkpoints = [member for member in members if member.folder in self._checkpoint_reads]
         plain = [member for member in members if member.folder not in self._checkpoint_reads]
@@ -166,9 +152,7 @@ class RunReader(ChangeReader):
             may_be_heartbeat = is_report(path) or save.files[path].st_size <= POINTER_BYTES_MAX
             is_unrelated = failure.why is CHANGING and may_be_heartbeat and not save.is_in_new_directory(path)
             if failure.why.code in _UNFINISHED and not is_unrelated and gate.may_wait_for(save, path):
-                if failure.why.code is Code.CHECKPOINT_INCOMPLETE:
-                    self._keep_copies(save, save.files.keys() - {path})
-                elif failure.why.code is Code.PERMISSION_DENIED and save.paths != [path]:
+                if failure.why.code is Code.PERMISSION_DENIED and save.paths != [path]:
                     failure.why = Reason(failure.why.code, f"is not stored, because {path} {failure.why}")
                 raise failure
             self._update.defer(path, failure.why, failure.seconds)
@@ -186,29 +170,6 @@ class RunReader(ChangeReader):
             raise Deferred(CHANGING, 0.05)
         batch.captured.append(captured)
         self._staging.flush_if_full()
-
-    def _keep_copies(self, save: Save, paths: Collection[str]) -> None:
-        """List files of an interrupted save as `NAME~incomplete`, once the command has ended."""
-        for member in save.members:
-            self._keep_copies(member, member.files.keys() & paths)
-        if self._settings.is_supervised or save.members or not paths:
-            return
-
-        def copy_of(path: str) -> tuple[str, str]:
-            original = save.folder if save.is_new_directory else path
-            return original, original + NEVER_FINISHED + path.removeprefix(original)
-
-        batch = Batch()
-        for entry in save.folders if save.is_new_directory else ():
-            original, copy = copy_of(entry.path)
-            batch.captured.append(Captured(entry._replace(path=copy), copy_of=original))
-        for path in paths:
-            original, copy = copy_of(path)
-            if parent_of(original) in self._listing.folders and not os.path.islink(f"{self._access.root}/{path}"):
-                with self._access.folder(parent_of(path)) as fd:
-                    batch.captured.append(Captured(self._capture.copy(fd, path, copy).entry, copy_of=original))
-                self._staging.flush_if_full()
-        self._staging.add(batch)
 
     # --- files that depend on a save ---
 

@@ -2,13 +2,12 @@
 
 An open file shows that a save is in progress, and a file that a kill has closed shows that it was interrupted. A save
 that has less than its predecessor is only in doubt. It waits for PAUSE_SECONDS, and then counts as finished, unless the
-command was aborted meanwhile. The snapshot then keeps it as `NAME~incomplete`, so a wrong doubt destroys nothing.
+command was aborted meanwhile. The flush then stores it as `NAME~incomplete`, so a wrong doubt destroys nothing.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,14 +25,6 @@ from protocol.errors import Code, Reason
 from storage.blobstore.mappings import COARSE_TICK_NS
 
 FIRST_SAVE_SECONDS = 1.0  # without a predecessor, only a pause suggests that no further file follows
-
-
-class Interrupted(Deferred):
-    """The command will not finish a save. `worth_keeping` has the files that may be finished all the same."""
-
-    def __init__(self, why: Reason, worth_keeping: Collection[str]) -> None:
-        super().__init__(why, 10.0)
-        self.worth_keeping = worth_keeping
 
 
 @dataclass(slots=True)
@@ -76,19 +67,16 @@ class SaveGate:
         return time.monotonic() < self._wait_of(save).since + limit_seconds
 
     def require_closed(self, save: Save, record: UnclosedFiles) -> None:
-        """Raise Deferred while a file of a save is open, and Interrupted if the command never finished one."""
+        """Raise Deferred while a file of a save is open, or if the command never finished one."""
         torn = [path for path in save.files if path in record.mtimes_ns]
         if any(save.files[path].st_mtime > save.mtime - PAUSE_SECONDS for path in torn):
-            useless = set(filter(resembles_save, torn - record.marks.keys()))  # a SUSPECT file may be whole
-            if useless and save.is_new_directory:
-                useless = set(save.files)
-            raise Interrupted(UNCLOSED, save.files.keys() - useless)
+            raise Deferred(UNCLOSED, 10.0)
         for path in save.files:
             if has_writer(Path(self._root, path)) and self.may_wait_for(save, path):
                 raise Deferred(OPEN, 1.0)
 
     def require_undoubted(self, save: Save, finder: SaveFinder, record: UnclosedFiles, settings: Settings) -> None:
-        """Raise Deferred or Interrupted if a save has fewer or shorter files than its predecessor."""
+        """Raise Deferred if a save has fewer or shorter files than its predecessor."""
         for path, status in save.files.items():
             if finder.is_shorter(path, status.st_size) and not is_usable_without_close(self._root, path):
                 was_aborted = record.marks.get(path) is Mark.UNWOUND
@@ -104,9 +92,9 @@ class SaveGate:
             self._pause(save, COARSE_TICK_NS / 1e9, settings)
 
     def doubt(self, save: Save, why: str, was_aborted: bool, settings: Settings) -> None:
-        """Raise Interrupted if the command was aborted just after a doubtful save, and Deferred while it may be."""
+        """Raise Deferred if the command was aborted just after a doubtful save, and while it still may be."""
         if was_aborted:
-            raise Interrupted(Reason(Code.CHECKPOINT_INCOMPLETE, f"seems incomplete: {why}"), save.files)
+            raise Deferred(Reason(Code.CHECKPOINT_INCOMPLETE, f"seems incomplete: {why}"), 10.0)
         self._pause(save, PAUSE_SECONDS, settings)
 
     def _pause(self, save: Save, seconds: float, settings: Settings) -> None:

@@ -430,6 +430,9 @@ class Watches:
             patience[Code.FILE_IN_USE] = until
         watches = list(self.active.values())
         pending = await asyncio.gather(*(watch.snapshot_now(until, patience) for watch in watches))
+        for at, watch in enumerate(watches):
+            if leftovers.is_left_over(self._context, watch.registration):
+                pending[at] = leftovers.without_incomplete(pending[at])
         lacking_saves = await self.shares.wait(until) if unfinished else {}
         groups = self.groups(list(zip(watches, pending, strict=True)))
         for name, why in lacking_saves.items():

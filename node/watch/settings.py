@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from dataclasses import dataclass
 
 from node.ingest.checkpoints.ingest import INCOMPLETE_SECONDS
@@ -24,3 +24,4 @@ class Settings:
     name: str = ""  # of the watch
     has_backlog: bool = False  # the node still keeps large files for their upload
     limited_devices: Container[int] = ()  # those on which a write has exceeded a quota
+    unstored: Collection[str] = ()  # a flush has found these paths in no snapshot, so `unfinished` copies the rest

@@ -34,6 +34,7 @@ from node.watch.scan import NO_STAMP, Changes, FolderChanges, Hints, Scanner, un
 from node.watch.settings import Settings
 from node.watch.staging import OutsideLinks, Staging, UnfinishedCopies
 from node.watch.unclosed import UnclosedFiles
+from node.watch.unfinished import UnfinishedReader
 from node.watch.update import Update
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.steps import newest_of
@@ -121,6 +122,7 @@ class Snapshotter:
             if isinstance(error, PermissionError):
                 update.pending[""] = unreadable(error)
         self.capture.end_update(update.pending)
+        update.copies = self._listed(self._unfinished_copies.paths.values())
         return update
 
     def rescans(self) -> dict[str, bool]:
@@ -166,7 +168,10 @@ class Snapshotter:
             unclosed,
         )
         try:
+            self._unfinished_copies.drop_lost(self.lost.numbers)
             self._read(work, staging, deadline, is_root_replaced)
+            if settings.unstored:
+                UnfinishedReader(self._access, self.capture, staging, self.scanner.scan_tree("")).read()
         except (OutOfTime, SporeError) as error:
             update.partial = True
             self._defer_all(work, reason_of(error) if isinstance(error, SporeError) else QUEUED)

@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
 from node.watch.capture import Captured
-from node.watch.checkpoints import NEVER_FINISHED
 from node.watch.deferral import OPEN, UNCLOSED
 from node.watch.parts import Parts
-from node.watch.paths import is_within
+from node.watch.paths import is_within, is_within_any, name_of, with_parents
 from node.watch.scan import Changes
 from node.watch.settings import Settings
 from node.watch.unclosed import NOTICE_SECONDS, UnclosedFiles
@@ -63,33 +62,43 @@ class UnfinishedCopies:
 
     def __init__(self, listing: Listing) -> None:
         self._listing = listing
-        self._originals: set[str] = set()
+        self.paths: dict[str, str] = {}  # of each copy, by that of its file or directory
 
     def note_listed(self, captured: Captured) -> None:
         """Track a new copy, or remove a copy from the listing once its file is listed under its own name again."""
         path = captured.entry.path
         if captured.copy_of:
-            self._originals.add(captured.copy_of)
-        elif path in self._originals and not captured.is_relocated:
-            self._originals.remove(path)
-            self._listing.remove(path + NEVER_FINISHED)
+            depth = captured.copy_of.count("/")
+            self.paths[captured.copy_of] = with_parents(path)[depth]
+        elif path in self.paths and not captured.is_relocated:
+            self._listing.remove(self.paths.pop(path))
+
+    def drop_lost(self, lost_parts: Collection[int]) -> None:
+        """Remove the copies whose content is lost, which would hold back the snapshot. They are made again."""
+        copies = set(self.paths.values())
+        for entry in self._listing.using(lost_parts):
+            if is_within_any(entry.path, copies):
+                self._listing.remove(entry.path)
 
     def keep_listed(self, changes: Changes) -> None:
         """Take the copies out of a scan's result, which reports them as removed because they are not on disk.
 
         Once a file no longer differs from its own entry, its copy is obsolete and the removal takes effect.
         """
-        for path in list(self._originals):
+        changed = {folder: set(found.changed) for folder, found in changes.folders.items()} if self.paths else {}
+        kept: dict[str, set[str]] = {}
+        for path, copy in list(self.paths.items()):
             folder, _, name = path.rpartition("/")
             found = changes.folders.get(folder)
-            is_copy_listed = self._listing.get(path + NEVER_FINISHED) is not None
-            is_obsolete = found is not None and name not in found.changed and path not in changes.folders
+            is_copy_listed = self._listing.get(copy) is not None
+            is_obsolete = found is not None and name not in changed[folder] and path not in changes.folders
             if is_obsolete or not is_copy_listed:
-                self._originals.discard(path)
+                del self.paths[path]
             elif found is not None:
-                copy = name + NEVER_FINISHED
-                found.removed = [each for each in found.removed if each != copy]
-                found.changed = [each for each in found.changed if each != copy]  # an earlier restore created it
+                kept.setdefault(folder, set()).add(name_of(copy))
+        for folder, names in kept.items():
+            found = changes.folders[folder]
+            found.removed = [name for name in found.removed if name not in names]
 
 
 class OutsideLinks:

@@ -61,7 +61,7 @@ class Mark(StrEnum):
     ORDINARY = "ordinary"  # revokes an earlier line
     LAST = "last"  # the command was aborted soon after it wrote this path, so more files may have been due
     UNWOUND = "unwound"  # likewise, and an exception may have closed it before its end
-    SUSPECT = "suspect"  # counts as UNCLOSED, but the kill is a guess, so the snapshot keeps the content
+    SUSPECT = "suspect"  # counts as UNCLOSED, but the kill is a guess
 
 
 @dataclass(frozen=True, slots=True)

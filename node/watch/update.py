@@ -22,6 +22,7 @@ class Update:
     checkpoints: set[str] = field(default_factory=set)  # the checkpoint directories that had changes
     opened: set[str] = field(default_factory=set)  # files that were opened although they had no changes
     withheld: set[str] = field(default_factory=set)  # shares, and the files of a database whose lock is pending
+    copies: list[str] = field(default_factory=list)  # the listed `NAME~incomplete` that are not on disk
 
     def defer(self, path: str, why: Reason, seconds: float) -> None:
         """Report that the listing lacks a path's current state, and ask for another update within `seconds`."""

@@ -29,7 +29,7 @@ from node.watch.inbox import Inbox, Request
 from node.watch.lags import WatchedLags
 from node.watch.next_save import NextSave
 from node.watch.parts import Parts
-from node.watch.paths import with_parents
+from node.watch.paths import is_within_any, with_parents
 from node.watch.progress import Progress
 from node.watch.pruner import Pruner
 from node.watch.read_probe import ReadProbe, Verdict
@@ -117,8 +117,7 @@ class Watch:
         self.hashed: dict[str, tuple[int, str]] = {}  # only the verifier uses it
         self.verification: asyncio.Task[dict[str, Reason]] | None = None  # after a command's end, until it is reported
         self.has_lost_listing = False
-        self._own_folders: set[str] = set()
-        self._withheld: set[str] = set()  # see `Update`
+        self.own_folders: set[str] = set()
         self._to_read_again: set[str] = set()
 
     def expects_save(self) -> bool:
@@ -140,19 +139,30 @@ class Watch:
     # --- requests ---
 
     async def snapshot_now(
-        self, until: float, patience: dict[Code, float], ended: bool = False, succeeded: bool = False
+        self,
+        until: float,
+        patience: dict[Code, float],
+        ended: bool = False,
+        succeeded: bool = False,
+        unstored: Collection[str] = (),
     ) -> dict[str, Reason]:
         """Commit what was written before this call, by loop time `until`. Return what the snapshot lacks, and why.
 
         `patience` says until when to wait for a path that is pending with a given code. After the writer has
-        `succeeded`, nothing will complete a checkpoint that seems incomplete, so it is stored as it is.
+        `succeeded`, nothing will complete a checkpoint that seems incomplete, so it is stored as it is. If a flush
+        has found `unstored` paths, the pending files are stored as `NAME~incomplete`. They stay pending.
         """
         lacking = {"": LATE}  # until the first update has ended, that is everything
         is_first = True
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until):
                 while not self._ended.is_set():
-                    request = Request(needs_full_scan=is_first, has_writer_ended=ended, has_writer_succeeded=succeeded)
+                    request = Request(
+                        needs_full_scan=is_first,
+                        has_writer_ended=ended,
+                        has_writer_succeeded=succeeded,
+                        unstored=unstored,
+                    )
                     is_first = False
                     self._inbox.submit(request)
                     await request.done.wait()
@@ -163,11 +173,6 @@ class Watch:
                         break
                     await asyncio.sleep(min(0.2, max(0.01, self._schedule.retry_at - now)))
         return {"": FAILED} if self.trouble is FAILED else lacking
-
-    def left_out(self) -> set[str]:
-        """Return the files and trees that the snapshot lacks on purpose, and not only until their turn comes."""
-        unready = (path for path, why in self.pending.items() if why.code is not Code.QUEUED and why is not STOPPED)
-        return {*unready, *self._withheld, *self._own_folders}
 
     def read_again(self, paths: Collection[str]) -> None:
         """Have the next requested snapshot read these files, although they may seem unchanged."""
@@ -265,7 +270,7 @@ class Watch:
         access = Access(registration.path, registration.user)
         listing = await load_listing(context, registration, head)
         own_folders = await in_thread(self._agent_folders)
-        self._own_folders = own_folders
+        self.own_folders = own_folders
         parts = Parts(context.blobstore, listing, self._add_part)
         snapshotter = Snapshotter(access, listing, parts, own_folders, notifications.watch, registration.restored_ns)
         snapshotter.root.identity = tuple(registration.identity)
@@ -366,7 +371,6 @@ class Watch:
         except BaseException:
             self._inbox.requests += requests  # `run` answers them
             raise
-        self._withheld = update.withheld if is_full else self._withheld | update.withheld
         self._publish(update)
         listing = updater.snapshotter.listing
         self.lags.note_update(began, self.pending, listing, self.writer.head, self._context.core.streams.is_durable)
@@ -394,6 +398,7 @@ class Watch:
             name=self.registration.name,
             has_backlog=bool(self._context.core.held_saves.files()),
             limited_devices=self._context.file_layer.limited_devices,
+            unstored=[path for request in requests for path in request.unstored],
         )
 
     async def _scan_and_commit(self, updater: Updater, settings: Settings, is_full: bool, began: float) -> Update:
@@ -541,9 +546,4 @@ def _still_pending(pending: dict[str, Reason], earlier: dict[str, Reason]) -> di
     containing: set[str] = set()
     for path in earlier:
         containing.update(("", *with_parents(path)))
-    return {path: why for path, why in pending.items() if path in containing or _is_within_any(path, earlier)}
-
-
-def _is_within_any(path: str, tops: Collection[str]) -> bool:
-    """Whether a path is one of `tops`, or is below one of them."""
-    return any(above in tops for above in ("", *with_parents(path)))
+    return {path: why for path, why in pending.items() if path in containing or is_within_any(path, earlier)}

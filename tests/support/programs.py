@@ -53,7 +53,7 @@ ROUTINE = (
 SAVE = r"\S*(CKPT\+|checkpoint-|\.ckpt|\.pt|\.zip|\.h5|\.chk|\.cpt)\S*"  # unlike a log or a trajectory
 # These are true only if a save was interrupted, or if a machine was destroyed before its last writes were durable.
 AFTER_INTERRUPTION = (
-    rf"{SAVE} was not completed, and is left out",
+    rf"{SAVE} was not completed, and is stored as ~incomplete",
     rf"moved to \S+: {SAVE}",
     rf"\S+ was preempted, and is safe up to its unfinished save {SAVE}; .*",
     r"the last writes of .* are on no reachable node",

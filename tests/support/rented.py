@@ -69,8 +69,8 @@ class Machine:
         assert self._spawn([*SPORE, "join", token, "--node", node], self._log).wait(SECONDS_MAX) == 0, self.said()
         return self.start_agent()
 
-    def start_agent(self) -> Machine:
-        self.agent = self._spawn([*SPORE, "agent"], self.data / "agent.log")
+    def start_agent(self, program: Sequence[str] = SPORE) -> Machine:
+        self.agent = self._spawn([*program, "agent"], self.data / "agent.log")
         self.until((self.data / "agent.sock").exists, "the agent listens")
         return self
 

@@ -102,7 +102,8 @@ class FileCheck:
         self.awaits_verifier = True
         self._owes_full_check |= everywhere
         watches = list(agent.watches.active.values())
-        lacking = await asyncio.gather(*(verify_watch(agent, watch, until) for watch in watches))
+        is_last = everywhere and agent.runs.is_leaving
+        lacking = await asyncio.gather(*(verify_watch(agent, watch, until, is_last=is_last) for watch in watches))
         reported = {*self.pending, *(group.example for group in self._watched)}
         groups = agent.watches.groups(list(zip(watches, lacking, strict=True)))
         self.pending |= {group.example: group.why for group in groups if group.example not in reported}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.verifier.copies import CopyCheck
 from node.runtime.context import DISK_ERRORS
+from node.watch.leftovers import is_left_over, without_incomplete
 from node.watch.paths import with_parents
 from node.watch.threads import in_thread
 from protocol.errors import NO_REASON, Code, Reason, SporeError
@@ -40,9 +41,16 @@ RETIRED = Reason(Code.SUPERSEDED, "its last snapshot was deleted during the chec
 
 
 async def verify_watch(
-    agent: Agent, watch: Watch, until: float, ended: bool = False, succeeded: bool = False
+    agent: Agent, watch: Watch, until: float, ended: bool = False, succeeded: bool = False, is_last: bool = False
 ) -> dict[str, Reason]:
-    """Return the files that a watch wrongly takes for stored, unless a new snapshot has them by `until`."""
+    """Return the files that a watch's snapshot lacks, unless a new snapshot has them by `until`.
+
+    If their writer has ended, or this check `is_last` before the machine is destroyed, the pending files are stored as
+    `NAME~incomplete`. That begins only once the snapshot with the last whole save is durable.
+    """
+    head = watch.writer.head
+    is_over = is_last or is_left_over(agent, watch.registration)
+    stores_rest = ended or (is_over and head is not None and agent.is_snapshot_durable(head))
     lacking: dict[str, Reason] = {}
     try:
         differing = await _compare(agent, watch, {}, until)
@@ -52,7 +60,11 @@ async def verify_watch(
             watch.read_again(differing)
             now = time.monotonic()
             patience = {Code.QUEUED: until, Code.FILE_CHANGING: now + SETTLE_SECONDS}
-            pending = await watch.snapshot_now(min(until, now + REPAIR_SECONDS_MAX), patience, ended, succeeded)
+            unstored = list(differing) if stores_rest else []
+            repair_until = min(until, now + REPAIR_SECONDS_MAX)
+            pending = await watch.snapshot_now(repair_until, patience, ended, succeeded, unstored)
+            if stores_rest:
+                pending = without_incomplete(pending)
             for path in list(differing):
                 for top in pending.keys() & {"", *with_parents(path)}:
                     lacking[top] = pending[top]
@@ -65,13 +77,13 @@ async def verify_watch(
 
 async def _compare(agent: Agent, watch: Watch, earlier: Mapping[str, Written], until: float) -> dict[str, Written]:
     """Compare a directory with its newest snapshot, or only the `earlier` differences. "" means all of it."""
+    from node.agent.safety.shares import not_in_shares
     from node.agent.verifier.directory import Comparison, Written
     from node.watch.stored_listing import read_listing
 
     head = watch.writer.head
     records = agent.core.streams.whole(head) if head else None
-    skipped = watch.left_out()
-    if records is None or "" in skipped:
+    if records is None or watch.trouble:
         return {"": Written()}
     top = watch.registration
     taken_ns = int(taken_at(records[-1]) * 1e9)
@@ -82,12 +94,10 @@ async def _compare(agent: Agent, watch: Watch, earlier: Mapping[str, Written], u
         except (SporeError, *DISK_ERRORS):
             watch.has_lost_listing = watch.writer.head is head
             return {"": Written()}
-        check = Comparison(top.path, listing, taken_ns, top.restored_ns, skipped, watch.hashed, watch.reading, until)
-        if not earlier or "" in earlier:
-            return check.differences()
-        return check.unrepaired(
-            {path: each for path, each in earlier.items() if skipped.isdisjoint(with_parents(path))}
-        )
+        own = watch.own_folders
+        check = Comparison(top.path, listing, taken_ns, top.restored_ns, own, watch.hashed, watch.reading, until)
+        differing = check.differences() if not earlier or "" in earlier else check.unrepaired(earlier)
+        return differing if top.job is None else not_in_shares(agent, check, differing, top.job_ns)
 
     return await asyncio.wait_for(in_thread(compare), min(REPAIR_SECONDS_MAX, until - time.monotonic()))
 

@@ -51,7 +51,7 @@ class Comparison:
     listing: Listing
     taken_ns: int  # when the snapshot was committed
     restored_ns: int  # when `spore restore` finished writing the directory
-    skipped: Collection[str]  # the files and trees that the snapshot is known to lack, which the caller reports
+    own: Collection[str]  # the agent's directories, if they are inside `top`
     hashed: dict[str, tuple[int, str]]  # the stamp and hash of each large file that a comparison has read
     reading: Callable[[str], AbstractContextManager[object]]  # encloses each read of a file
     until: float  # the monotonic time after which methods raise TimeoutError
@@ -62,7 +62,7 @@ class Comparison:
         newest: list[tuple[int, int, str]] = []
         hiding: dict[int, bool] = {}  # by device: whether a write through a mapping changes no time
         for path, status in self._files():
-            if not self._is_proven(path, status):
+            if not any(self._proves(entry, path, status) for entry in self._entries(path)):
                 self._compare(path)
                 continue
             if status.st_dev not in hiding:
@@ -84,6 +84,27 @@ class Comparison:
         for path, written in earlier.items():
             self._compare(path, written)
         return self._differing
+
+    def has_file(self, path: str) -> bool:
+        """Whether the listing of a share has one file. A share has the content of a symlink's target."""
+        entry = self.listing.get(path)
+        full = f"{self.top}/{path}"
+        if entry is None or entry.type != "f":
+            return entry is not None and os.path.islink(full) and entry.text == os.readlink(full)
+        target = os.path.relpath(os.path.realpath(full), self.top)
+        return self._proves(entry, path, Path(full).stat()) or self._has_content(target, entry)
+
+    def _entries(self, path: str) -> list[Entry]:
+        """Return a file's own entry, and those in which it or a directory above it is named `NAME~incomplete`."""
+        paths = [path]
+        original = path
+        while original:
+            copy = original + UNFINISHED
+            while self.listing.get(copy) is not None:
+                paths.append(copy + path.removeprefix(original))
+                copy += UNFINISHED
+            original = original.rpartition("/")[0]
+        return list(filter(None, map(self.listing.get, paths)))
 
     def _files(self) -> Iterator[tuple[str, os.stat_result]]:
         """Yield the files and symlinks that the ignore rules include. An unreadable directory is a difference."""
@@ -108,16 +129,15 @@ class Comparison:
 
     def _is_covered(self, path: str, _found: object) -> bool:
         self._check_time()
-        return path not in self.skipped and not path.endswith(UNFINISHED)
+        return path not in self.own
 
     def _check_time(self) -> None:
         if time.monotonic() > self.until:
             raise TimeoutError
 
-    def _is_proven(self, path: str, status: os.stat_result) -> bool:
-        """Whether a regular file's stat proves that it has the listed content."""
-        entry = self.listing.get(path)
-        if entry is None or entry.type != "f" or path in self.listing.index.open_files:
+    def _proves(self, entry: Entry, path: str, status: os.stat_result) -> bool:
+        """Whether a regular file's stat proves that it has an entry's content."""
+        if entry.type != "f" or entry.path in self.listing.index.open_files:
             return False
         if (entry.size, entry.mtime_ns) != (status.st_size, status.st_mtime_ns):
             return False
@@ -141,17 +161,17 @@ class Comparison:
         full = f"{self.top}/{path}"
         if path.endswith(SIDECARS) and self.listing.get(path) is None and _is_database(full.rpartition("-")[0]):
             database = path.rpartition("-")[0]
-            if database not in self.skipped and self.listing.get(database) is not None:
+            if self._entries(database):
                 self._compare(database)
             return
         written = Written()
         try:
             status = os.lstat(full)
             written = Written(status.st_mtime_ns, status.st_size)
-            entry = self.listing.get(path)
             if stat.S_ISLNK(status.st_mode):
-                is_stored = entry is not None and (
+                is_stored = any(
                     entry.text == os.readlink(full) or (_was_read_again(entry, earlier) and written != earlier)
+                    for entry in self._entries(path)
                 )
             else:
                 with self.reading(path):
@@ -174,7 +194,7 @@ class Comparison:
         statuses = DatabaseFiles(full, flags=FILE_FLAGS).stat() if is_database else {}
         logs_ns = [log.st_mtime_ns for suffix, log in statuses.items() if suffix and log.st_size]
         written = Written(clamp_time_ns(max([status.st_mtime_ns, *logs_ns])), status.st_size)
-        for entry in filter(None, map(self.listing.get, (path, path + UNFINISHED))):
+        for entry in self._entries(path):
             if entry.type == "f" and _was_read_again(entry, earlier) and (is_database or written != earlier):
                 return written, True
             if not logs_ns and self._has_content(path, entry):

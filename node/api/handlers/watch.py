@@ -19,8 +19,10 @@ from node.api.stream_rows import StreamRows
 from node.directories.marks import is_directory
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
+from node.ipc.runs import DIRECTORY
 from node.render.advice import about_down_nodes
 from node.streams.writer import StreamError, wait_for_copies
+from node.watch.leftovers import without_incomplete
 from node.watch.shares.registry import incompleteness
 from protocol.composites import Position, is_index, needs_of, part_name, position_of
 from protocol.errors import NO_REASON, Code, Reason, reason_of
@@ -159,15 +161,19 @@ class WatchHandler:
         if has_succeeded_alone:
             await agent.late_finishes.note(watch.registration, None if behind else watch.writer.head)
         index, why = await self._wait(watch, now + seconds)
-        if ended and not why:
-            behind = await verify_ended(agent, watch, now + seconds - agent.loop.time(), succeeded) | behind
-            if has_succeeded_alone and watch.writer.head != index:  # a repair has taken another snapshot
-                await agent.late_finishes.note(watch.registration, None if behind else watch.writer.head)
+        if ended and behind and not why:
+            why = await self._wait_for_other_saves(watch, now + seconds)
+        unfinished: set[str] = set()
+        if ended and not (why or _why_stalled(watch, behind)):  # the last whole save is durable, so the rest follows
+            unstored = await verify_ended(agent, watch, now + seconds - agent.loop.time(), succeeded)
+            missing = unstored | without_incomplete(behind)
+            if not unstored:
+                unfinished = behind.keys() - missing.keys()
+            behind |= missing
+            if has_succeeded_alone:  # a repair may have taken another snapshot
+                await agent.late_finishes.note(watch.registration, None if missing else watch.writer.head)
             index, why = await self._wait(watch, now + seconds)
-        stalled = {
-            path: each for path, each in behind.items() if each.code not in _ABOUT_ONE_FILE or each is watch.trouble
-        }
-        why = _first_reason(stalled) or why
+        why = _why_stalled(watch, behind) or why
         of_shares = []
         if watch.registration.job is not None:
             prefix, shares = f"{stream_of(watch.registration.series)}/", agent.watches.shares
@@ -192,7 +198,19 @@ class WatchHandler:
             "durable": not why,
             "why": why,
             "pending": pending,
+            "unfinished": [row["path"] for row in pending if row["path"] in unfinished],
         }
+
+    async def _wait_for_other_saves(self, watch: Watch, until: float) -> Reason:
+        """Wait for a run's shares and its other directories, whose whole saves go before any unfinished file."""
+        watches = self.agent.watches
+        run = watch.registration.name.partition(DIRECTORY)[0]
+        for name, other in list(watches.active.items()):
+            if name.partition(DIRECTORY)[0] == run:
+                index, why = await self._wait(other, until)
+                if index is not None and why:
+                    return why
+        return _first_reason(await watches.shares.wait(until, f"{stream_of(watch.registration.series)}/", own=True))
 
     async def _wait(self, watch: Watch, until: float) -> tuple[Record | None, Reason]:
         """Return the watch's newest snapshot, or a later one if that is durable first, and why it is not durable."""
@@ -338,6 +356,11 @@ _ABOUT_ONE_FILE = (
     *(Code.CHECKPOINT_INCOMPLETE, Code.FILE_IN_USE, Code.FILE_CHANGING),
     *(Code.PERMISSION_DENIED, Code.UNSUPPORTED_FILE, Code.DATA_DAMAGED),
 )
+
+
+def _why_stalled(watch: Watch, behind: dict[str, Reason]) -> Reason:
+    stalled = {path: why for path, why in behind.items() if why.code not in _ABOUT_ONE_FILE or why is watch.trouble}
+    return _first_reason(stalled)
 
 
 def _first_reason(pending: dict[str, Reason]) -> Reason:

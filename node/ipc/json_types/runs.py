@@ -94,6 +94,7 @@ class WatchRow(SnapshotFields):
 class TakenSnapshot(SnapshotFields):
     name: str
     pending: list[PathReason]  # the paths that it lacks
+    unfinished: list[str]  # those of them that it has as `NAME~incomplete`, after `ended`
     excluded: list[str]
     why: Reason
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from node.ipc.errors import CommandError
 from node.run.command.supervisor import Ending
 from node.run.writer.lease import Lease
 from node.watch.unclosed import UnclosedFiles, record_unclosed
 from node.workflows.errors import row_code
-from protocol.errors import NO_REASON, Code, Reason
+from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.verdict import decide, evidence_of_run
 
 STEP_SECONDS = 10.0  # between checks of the progress and the deadline
@@ -23,7 +25,7 @@ PROGRESS_BYTES = 64 << 10  # per step; less is only gossip
 
 @dataclass(frozen=True, slots=True)
 class Flush:
-    """The last flush of an attempt. Methods raise CommandError and TimeoutError if the agent does not answer."""
+    """The last flush of an attempt. Methods raise TimeoutError if the agent does not answer."""
 
     ending: Ending
     lease: Lease
@@ -47,11 +49,16 @@ class Flush:
         """
         give_up_at = time.monotonic() + self.patience_seconds
         sent_bytes = 0
+        pending = list(UnclosedFiles.read(str(folder)).mtimes_ns)  # until the agent has answered
         has_announced_wait = False
         while True:
             began = time.monotonic()
-            seconds_left = min(give_up_at - began, self._notice_seconds_left())
-            snapshot = self._request_snapshot(name, seconds_left)
+            seconds_left = min(give_up_at - began, self.notice_seconds_left())
+            try:
+                snapshot = self._request_snapshot(name, seconds_left)
+            except CommandError as error:  # the agent stops shortly before the end of a notice
+                return _with_paths(reason_of(error), folder, pending)
+            pending = [row["path"] for row in snapshot["pending"]]
             why = _why_unsafe(snapshot, self.ending, UnclosedFiles.read(str(folder)))
             interrupted = [row["path"] for row in snapshot["pending"] if _is_incomplete(row)]
             if not why:
@@ -59,7 +66,8 @@ class Flush:
                 if not self.has_other_hosts:  # another host may yet complete a save
                     record_unclosed(str(folder), interrupted)  # so that a restart on this disk replaces them too
                 for path in interrupted:
-                    self.say(f"{path} was not completed, and is left out")
+                    result = "stored as ~incomplete" if path in _unfinished(snapshot) else "left out"
+                    self.say(f"{path or folder} was not completed, and is {result}")
                 return why
             if why.code is Code.CONFLICT:
                 return why
@@ -73,29 +81,41 @@ class Flush:
             time.sleep(max(0.0, began + SECONDS_MIN - time.monotonic()))
 
             sent_before = sent_bytes
-            sent_bytes = self.ask("status")["sent_bytes"]
+            with suppress(CommandError):  # the next request fails too
+                sent_bytes = self.ask("status")["sent_bytes"]
             is_uploading = sent_bytes - sent_before > PROGRESS_BYTES
             # No process is left to complete a checkpoint, whereas another host may still be storing its share.
             is_hopeless = why.code is Code.CHECKPOINT_INCOMPLETE and snapshot["durable"] and not self.has_other_hosts
-            only_incomplete = len(interrupted) == len(snapshot["pending"])
+            only_incomplete = len(interrupted) == len(pending)
             is_others_upload = is_hopeless and only_incomplete  # the agent counts the bytes of all its runs
             if is_uploading and not is_others_upload and self.lease.notice is None:
                 give_up_at = time.monotonic() + self.patience_seconds
             elif time.monotonic() - began >= seconds_left:
-                return why
+                return _with_paths(why, folder, pending)
             elif is_hopeless:
                 give_up_at = min(give_up_at, time.monotonic() + STEP_SECONDS)
 
-    def _notice_seconds_left(self) -> float:
+    def notice_seconds_left(self) -> float:
         """Return the time until this machine is preempted, which is infinite without a notice."""
         notice = self.lease.notice
         return math.inf if notice is None else notice.deadline - time.time()
 
     def _request_snapshot(self, name: str, seconds_left: float) -> dict[str, Any]:
         """Have the agent take the final snapshot, and wait for its copies for one step of the flush."""
-        seconds = max(SECONDS_MIN, min(STEP_SECONDS, seconds_left))
+        seconds = max(SECONDS_MIN, min(STEP_SECONDS, seconds_left, self.notice_seconds_left() / 2))
         succeeded = self.ending.succeeded
         return dict(self.ask("snapshot", name=name, timeout_seconds=seconds, ended=True, succeeded=succeeded))
+
+
+def _with_paths(why: Reason, folder: Path, pending: list[str]) -> Reason:
+    """Add the pending paths to the reason for which a flush gives up."""
+    paths = ", ".join(str(folder / path) for path in pending)
+    return Reason(why.code, f"{why}; not stored: {paths}") if paths else why
+
+
+def _unfinished(snapshot: dict[str, Any]) -> list[str]:
+    """Return the pending paths that the verifier has found as `NAME~incomplete`. An agent of 0.5.0 states none."""
+    return list(snapshot.get("unfinished", ()))
 
 
 def _is_incomplete(row: dict[str, Any]) -> bool:
@@ -105,8 +125,9 @@ def _is_incomplete(row: dict[str, Any]) -> bool:
 def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFiles) -> Reason:
     """Return why the final snapshot does not make the run safe, or NO_REASON if it does.
 
-    The snapshot must be durable and lack nothing. An incomplete checkpoint is excused only if the command failed or
-    its writer was killed, because nothing will complete it.
+    The snapshot must be durable and lack nothing. An incomplete checkpoint counts once it is stored as
+    `NAME~incomplete`, and the agent reports its files until then. After a failure or a kill, the flush does not wait
+    for other hosts to complete one.
     """
     pending = {}
     for row in snapshot["pending"]:
@@ -116,5 +137,5 @@ def _why_unsafe(snapshot: dict[str, Any], ending: Ending, unclosed: UnclosedFile
         text = snapshot["why"] or "its last snapshot has too few copies"
         why_not_durable = Reason(row_code(snapshot, Code.UNDER_REPLICATED), text)
     torn = [path for path in pending if ending.code or unclosed.was_aborted_in(path)]
-    verdict = decide(evidence_of_run(pending, why_not_durable, torn))
+    verdict = decide(evidence_of_run(pending, why_not_durable, torn + _unfinished(snapshot)))
     return verdict.why

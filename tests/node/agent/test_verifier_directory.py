@@ -126,6 +126,14 @@ def test_a_commit_in_the_wal_of_an_unchanged_database_differs(check, tmp_path):
     assert list(check.differences()) == ["db"]
 
 
+@pytest.mark.parametrize("name", ["other", "other~incomplete"])
+def test_a_copy_counts_only_with_its_files_content(check, tmp_path, name):
+    listed(check, f"{name}~incomplete", b"half").rename(tmp_path / name)
+    assert not check.differences()
+    (tmp_path / name).write_bytes(b"more")
+    assert list(check.differences()) == [name]
+
+
 def test_an_unreadable_file_differs(check):
     def refuse(path):
         raise PermissionError

@@ -23,10 +23,20 @@ HAND_WRITTEN = ("pytorch_model.bin", "training_args.bin", "optimizer.pt")
 
 class Run(Watched):
     def update(self, ended=False, globs=()):
-        """Take a snapshot that nobody waits for while the command runs, in which open files are due once an hour."""
+        """Take a snapshot that nobody waits for while the command runs, in which open files are due once an hour.
+
+        After the command has `ended`, it is that of a flush.
+        """
         return self.snapshot(
             settings=Settings(
-                0, 3600, 0, urgent=ended, is_supervised=not ended, checkpoint_globs=globs, is_attempt=True
+                0,
+                3600,
+                0,
+                urgent=ended,
+                is_supervised=not ended,
+                checkpoint_globs=globs,
+                is_attempt=True,
+                unstored=[""] * ended,
             )
         )
 
@@ -89,7 +99,12 @@ def test_a_counter_goes_back_with_its_interrupted_save(run):
     write(run.top / "state.chk", b"half")
     run.mark("state.chk", Mark.UNCLOSED)
     run.update(ended=True)
-    assert run.files() == {"state.chk": OLD, "step.txt": b"9", "step.txt~incomplete": b"10"}
+    assert run.files() == {
+        "state.chk": OLD,
+        "step.txt": b"9",
+        "step.txt~incomplete": b"10",
+        "state.chk~incomplete": b"half",
+    }
 
 
 @pytest.mark.parametrize("separator", ["/", "_"])

@@ -47,7 +47,7 @@ def test_a_kill_does_not_discredit_a_save_that_was_read_within_its_second(run):
     write(run.top / "state.chk", b"half")
     run.mark("state.chk", Mark.UNCLOSED)
     run.update(ended=True)
-    assert run.files() == {"state.chk": OLD}
+    assert run.files() == {"state.chk": OLD, "state.chk~incomplete": b"half"}
 
 
 def test_files_that_were_written_in_adjacent_seconds_are_one_save(run):

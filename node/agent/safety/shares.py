@@ -1,0 +1,60 @@
+"""Compares the directories of multi-host checkpoints with their shares, because no snapshot has their files."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from node.agent.verifier.directory import Comparison, Written
+from node.runtime.context import DISK_ERRORS
+from node.watch.paths import with_parents
+from node.watch.shares.registry import Shared
+from node.watch.shares.writing import on_loop
+from node.watch.stored_listing import read_listing
+from protocol.errors import SporeError
+from protocol.streams.summary import taken_at
+from storage.portable.shares import PARTIAL
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+
+def not_in_shares(agent: Agent, check: Comparison, differing: Mapping[str, Written], job_ns: int) -> dict[str, Written]:
+    """Return those differences of a job's directory that no share has either. `job_ns` is the job's start. Blocks.
+
+    A save that retention has retired, or of which spore has downloaded only some ranges, has no listing to compare
+    with. Only the files that were written into it afterwards count.
+    """
+    by_folder: dict[str, list[str]] = defaultdict(list)
+    for path in differing:
+        for folder in with_parents(path)[:-1]:
+            by_folder[folder].append(path)
+    lacking = dict(differing)
+    for folder, paths in by_folder.items():
+        top = f"{check.top}/{folder}"
+        is_partial = os.path.exists(f"{top}/{PARTIAL}")
+        shared = agent.watches.shares.directories.get(top, Shared(""))
+        saves = on_loop(agent, partial(agent.core.streams.saves, shared.name)) if shared.name else []
+        if is_partial or (shared.name and not saves):
+            for path in paths:
+                if differing[path].mtime_ns <= max(job_ns, shared.saved_ns):
+                    lacking.pop(path, None)
+        shares = [save.records_of(host) for save in saves for host in save.shares]
+        shares.sort(key=lambda records: records[-1].origin != agent.node)  # the others' listings must be fetched
+        for records in shares:
+            if lacking.keys().isdisjoint(paths):
+                break
+            with suppress(SporeError, *DISK_ERRORS):
+                taken_ns = int(taken_at(records[-1]) * 1e9)
+                listing = read_listing(agent, records)
+                of_share = replace(check, top=top, listing=listing, taken_ns=taken_ns, restored_ns=job_ns)
+                for path in lacking.keys() & paths:
+                    with check.reading(path):
+                        if of_share.has_file(path.removeprefix(f"{folder}/")):
+                            del lacking[path]
+    return lacking
