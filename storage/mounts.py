@@ -9,9 +9,11 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 MOUNTS_FILE = Path("/proc/self/mountinfo")
 MOUNTS_BYTES_MAX = 8 << 20  # a host with ten thousand container mounts has about 2 MB
+RCLONE = "fuse.rclone"
 
 # Network file system types as mountinfo spells them. FUSE types have the program's name after a dot.
 _NETWORK_TYPE = re.compile(
@@ -27,37 +29,51 @@ _LOCAL_TYPE = re.compile(
 )
 
 
+class Mount(NamedTuple):
+    """A line of mountinfo. All fields are empty if the mount is unknown."""
+
+    point: str = ""
+    type: str = ""
+    source: str = ""
+
+
 def may_be_remote(path: Path) -> bool:
     """Whether other hosts may write to `path`. One host cannot probe that, so every unknown file system counts."""
-    return not _LOCAL_TYPE.fullmatch(_type_at(path))
+    return not _LOCAL_TYPE.fullmatch(mount_at(path).type)
 
 
 def network_file_system(path: Path) -> str | None:
     """Return the type of the network file system that `path` is or would be on; None if it is local."""
-    found = _type_at(path)
+    found = mount_at(path).type
     return found if _NETWORK_TYPE.fullmatch(found) else None
 
 
 def is_on_fuse(path: Path) -> bool:
-    return _type_at(path).partition(".")[0] in ("fuse", "fuseblk")
+    return mount_at(path).type.partition(".")[0] in ("fuse", "fuseblk")
+
+
+def breaks_renamed_directories(path: Path) -> bool:
+    """rclone 1.60 loses a cached file whose directory is renamed. On a bucket, no version renames one atomically."""
+    return mount_at(path).type == RCLONE
 
 
 def is_in_memory(path: Path) -> bool:
-    return _type_at(path) in ("tmpfs", "ramfs")
+    return mount_at(path).type in ("tmpfs", "ramfs")
 
 
-def _type_at(path: Path) -> str:
+def mount_at(path: Path) -> Mount:
+    """Return the mount that `path` is or would be on."""
     try:
         with MOUNTS_FILE.open("rb") as mounts:
             text = mounts.read(MOUNTS_BYTES_MAX)
     except OSError:
-        return ""
-    return file_system_type(os.path.realpath(path), text.decode(errors="surrogateescape"))
+        return Mount()
+    return mount_in(os.path.realpath(path), text.decode(errors="surrogateescape"))
 
 
-def file_system_type(real_path: str, mountinfo: str) -> str:
-    """Return the file system type of an absolute, resolved path; "" if no mount matches (proc(5))."""
-    best_length, best_type = -1, ""
+def mount_in(real_path: str, mountinfo: str) -> Mount:
+    """Return the mount of an absolute, resolved path (proc(5))."""
+    best = Mount()
     for line in mountinfo.splitlines():
         head, _, tail = line.partition(" - ")
         fields = head.split(" ")
@@ -65,9 +81,9 @@ def file_system_type(real_path: str, mountinfo: str) -> str:
             continue
         point = _unescape(fields[4])
         # A later mount at the same point hides the earlier one, so equal lengths win too.
-        if _below(real_path, point) and len(point) >= best_length:
-            best_length, best_type = len(point), tail.split(" ")[0]
-    return best_type
+        if _below(real_path, point) and len(point) >= len(best.point):
+            best = Mount(point, *tail.split(" ")[:2])
+    return best
 
 
 def _below(path: str, point: str) -> bool:

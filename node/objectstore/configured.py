@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet
-from node.objectstore.locations import FILE, OPTIONS, Location, directory_in, directory_location, read_location
+from node.objectstore.locations import FILE, OPTIONS, SCHEMES, Location, directory_in, directory_location, read_location
 from protocol.fleet import ExternalStorage, Routing
 from protocol.placement.prices import Site, bucket_site
 
@@ -17,6 +17,10 @@ def location_of(url: str, directory: Path) -> Location:
     """Parse a path, or a URL with the configured settings of its bucket. Raises ValueError."""
     if root := directory_in(url):
         return directory_location(root)
+    host, has_colon, path = url.partition(":")
+    if has_colon and host.lower() not in SCHEMES and not path.startswith("//"):
+        advice = "mount it, as with sshfs or rclone, or run `spore invite` there; write ./ before a local path"
+        raise ValueError(f"{url} names a path on another host, which is not supported; {advice}")
     location = read_location(url)
     with suppress(ConfigError, ValueError):
         fleet = load_fleet(directory)

@@ -34,6 +34,7 @@ from node.objectstore.values import (
     RequestControl,
     UnsupportedRequestError,
 )
+from storage.mounts import breaks_renamed_directories
 from storage.portable.walk import ignore_error, walk
 
 SYNC_BYTES = 64 << 20  # a sync of much more would look like an upload without progress
@@ -199,7 +200,12 @@ def _locked(path: Path, draft: Path) -> Iterator[Path]:
 
     The server refuses to rename a directory onto one that has a file, so a lock has one draft at a time. A lock is
     broken by deleting that draft. Its writer then has nothing to rename, however long it was frozen.
+
+    A mount that cannot do this gets no lock, like a store that ignores conditional writes.
     """
+    if breaks_renamed_directories(path):
+        yield draft
+        return
     lock = path.with_name(f".{path.name}.lock")
     own = draft.with_suffix(".lock")
     own.mkdir()

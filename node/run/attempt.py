@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import shutil
 import signal
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.objectstore.locations import directory_in
+from node.objectstore.volumes import Durability
 from node.run import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, EXIT_PREEMPTED, EXIT_UNSAFE
 from node.run.agent.bucket_directory import prepare_directory
 from node.run.checkpoint.resume_arguments import with_arguments
@@ -21,6 +25,7 @@ from node.run.command.observer import Observer
 from node.run.command.supervisor import Ending, StoppedEarly
 from node.run.conclusion import outcome
 from node.run.conclusion.flush import Flush
+from node.run.conclusion.mount_upload import await_upload
 from node.run.hosts.launcher import ALONE
 from node.run.hosts.rendezvous import StopRequestedError
 from node.run.messages import say
@@ -60,6 +65,8 @@ def run_command(options: Options) -> int:
         raise CommandError(str(error), code=error.code) from error
     finally:
         held.close(attempt.outcome, exit_code)
+    if attempt.outcome is not outcome.ABORTED and (why := attempt.await_mount()):  # `close` has written the lease
+        say(f"warning: another machine may not learn that the run is {attempt.outcome.state}: {why}")
     return exit_code
 
 
@@ -89,7 +96,8 @@ class _Attempt:
         self.outcome = outcome.ABORTED
         self._options = options
         self._held = held
-        self._is_stored_locally = False
+        self._durability = Durability.REMOTE
+        self._seconds_left: Callable[[], float] = lambda: math.inf  # until a preemption
 
     def run(self) -> int:
         """Restore the run, execute its command, flush its files, and return the exit code.
@@ -128,6 +136,17 @@ class _Attempt:
         ending = Execution(replace(options, again=has_finished), held).run(observer, start, host)
         return self._conclude(ending, observer)
 
+    def await_mount(self) -> Reason:
+        """If `--to` is on a mount that caches writes, wait for their upload. Returns NO_REASON, or why it failed."""
+        root = directory_in(self._options.to)
+        if root is None or self._durability is not Durability.CACHED:
+            return NO_REASON
+        try:
+            with self._held.supervisor.interruptible():
+                return await_upload(root, self._options.flush_seconds, self._seconds_left)
+        except KeyboardInterrupt:
+            return Reason(Code.CANCELLED, "the wait for the mount's upload was interrupted")
+
     # --- before the restore ---
 
     def _set_up(self) -> None:
@@ -144,7 +163,7 @@ class _Attempt:
         if options.launch.doubt:  # the job may have more hosts than could be detected
             say(f"warning: {options.launch.doubt}")
         held.other_ranks.gather(options.hosts_seconds)
-        self._is_stored_locally = prepare_directory(options)
+        self._durability = prepare_directory(options)
         held.agent.connect(options)
         if options.to is None:  # the token may be for a second node
             self._options = replace(options, data=held.agent.directory)
@@ -216,6 +235,8 @@ class _Attempt:
     def _report_finished_before(self) -> None:
         """Tell the user why the command is not run, and how to get the files or to run it anyway."""
         options = self._options
+        if why := self.await_mount():
+            raise CommandError(f"{options.name} has finished, but is not safe: {why}", EXIT_UNSAFE, code=why.code)
         fetch = f"spore restore {options.name}"
         if options.to:
             fetch += f" --to {shlex.quote(options.to)}"
@@ -256,7 +277,7 @@ class _Attempt:
         self.outcome = outcome.UNSAFE  # until the flush has succeeded
         deleted = self._deliberately_deleted(ending, observer)
         left_out: list[str] = []
-        why_unsafe = self._flush(ending, deleted, left_out)
+        why_unsafe = self._flush(ending, deleted, left_out) or self.await_mount()
         observer.finish(ending.preempted or ending.interrupted)  # after the flush, which may have a deadline
         if why_unsafe:
             held.agent.keep_uploading()
@@ -269,8 +290,7 @@ class _Attempt:
         self.outcome = outcome.outcome_after_flush(ending)
         has_watch = bool(held.watches.names)
         state = self.outcome.state
-        is_local = self._is_stored_locally
-        say(outcome.closing_message(options, state, observer.coverage, deleted, has_watch, left_out, is_local))
+        say(outcome.closing_message(options, state, observer.coverage, deleted, has_watch, left_out, self._durability))
         return self.outcome.exit_code
 
     def _deliberately_deleted(self, ending: Ending, observer: Observer) -> list[Path]:
@@ -294,6 +314,7 @@ class _Attempt:
         lease = held.ownership.leases[0]
         has_other_hosts = held.rendezvous is not None
         flush = Flush(ending, lease, self._options.flush_seconds, has_other_hosts, held.agent.ask, say, left_out)
+        self._seconds_left = flush.notice_seconds_left
         try:
             with held.supervisor.interruptible():
                 if lease.notice is None:  # after a notice, the agent stops on purpose

@@ -65,6 +65,7 @@ class Options:
     keeps_output: bool = True
     inputs: tuple[InputOption, ...] = ()
     newest_inputs: bool = False
+    requires_mount: bool = False
 
     @property
     def flush_seconds(self) -> float:

@@ -12,6 +12,8 @@ need cc "gcc libc6-dev"
 need aria2c aria2
 need rsync rsync
 need sshfs sshfs
+need rclone rclone
+need bindfs bindfs
 need ssh openssh-client
 [ -x /usr/sbin/sshd ] || missing="$missing openssh-server"
 need nft nftables

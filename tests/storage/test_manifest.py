@@ -25,7 +25,7 @@ from storage.manifest.manifest import (
     rebuild,
 )
 from storage.manifest.migrations import MIGRATIONS
-from storage.mounts import file_system_type, network_file_system
+from storage.mounts import mount_in, network_file_system
 from tests.support.manifests import D1, holding, of, opened, place, record, with_manifest
 from tests.support.paths import ROOT
 
@@ -201,7 +201,7 @@ this line is not one
     ],
 )
 def test_the_nearest_mount_above_a_path_determines_its_file_system(path: str, kind: str) -> None:
-    assert file_system_type(path, MOUNTS) == kind
+    assert mount_in(path, MOUNTS).type == kind
 
 
 def test_a_manifest_on_a_network_file_system_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -95,6 +95,7 @@ def _globs(_context: click.Context, _option: click.Parameter, globs: tuple[str, 
 @click.option("--events", metavar="FILE", type=UserPath(dir_okay=False), help="Append the attempt's events as JSON.")
 @click.option("--keep-last", metavar="N", type=click.IntRange(1, 1000), help="Keep the last N saves (default: 3).")
 @click.option("--to", metavar="URL|DIR", help="Keep the run in this bucket or directory instead of a cluster.")
+@click.option("--require-mount", is_flag=True, help="Refuse to start unless the directory of --to is on a volume.")
 @click.option(
     "--notice-signal",
     metavar="SIGNAL",
@@ -146,6 +147,7 @@ def run(
     events: Path | None,
     keep_last: int | None,
     to: str | None,
+    require_mount: bool,
     notice_signal: int | None,
     wait: float | None,
     safe_wait: float | None,
@@ -178,6 +180,7 @@ def run(
         node=node,
         keep_last=keep_last or 0,
         to=to,
+        requires_mount=require_mount,
         notice_signal=notice_signal,
         wait_seconds=WAIT_SECONDS if wait is None else wait,
         again=again,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -11,10 +12,11 @@ from typing import TYPE_CHECKING
 
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.locations import OWN_FOLDER, VOLUME, directory_in, directory_location
+from node.objectstore.volumes import Durability, WriteCache, durability_of
 from node.run.messages import say
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
-from storage.mounts import is_in_memory, is_on_fuse, network_file_system
+from storage.mounts import breaks_renamed_directories, is_in_memory, may_be_remote, mount_at
 
 if TYPE_CHECKING:
     from node.run.options import Options
@@ -28,11 +30,13 @@ def require_apart(to: str | None, folders: Iterable[Path]) -> None:
             raise CommandError(f"--to {root} overlaps {folder}; choose two separate directories", EXIT_USAGE)
 
 
-def prepare_directory(options: Options) -> bool:
-    """Prepare the directory of `--to`, if any, and return whether it is local. Raises CommandError and BucketError."""
+def prepare_directory(options: Options) -> Durability:
+    """Prepare the directory of `--to`, if any, and classify its mount. Raises CommandError and BucketError."""
     root = directory_in(options.to)
     if root is None:
-        return False
+        if options.requires_mount:
+            raise CommandError("--require-mount checks the directory of --to; add --to DIRECTORY", EXIT_USAGE)
+        return Durability.REMOTE
     from node.objectstore.directory import sync_names
     from node.objectstore.opening import open_bucket
     from node.objectstore.values import ObjectConflictError
@@ -42,6 +46,9 @@ def prepare_directory(options: Options) -> bool:
     require_apart(options.to, (*options.folders, *options.given))
     if own == options.data.resolve() or os.path.exists(own / "store"):
         raise CommandError(f"{own} belongs to a node; give --to another directory", EXIT_USAGE)
+    doubt = _why_no_volume(root, options.folders)
+    if doubt and options.requires_mount:
+        raise CommandError(f"{root} {doubt}; mount its volume, or omit --require-mount", code=Code.UNAVAILABLE)
     location = directory_location(root)
     if has_used_other_volume(options.data, location, options.name) and not options.force:
         message = f"{root} is not the directory that stored {options.name} before"
@@ -51,15 +58,42 @@ def prepare_directory(options: Options) -> bool:
         own.mkdir(parents=True, exist_ok=True)
         for folder in created:
             sync_names(folder.parent)
+        _require_renames(own)
         if not location.profile:
             with suppress(ObjectConflictError):  # another run was first
                 open_bucket(location).put(VOLUME, secrets.token_hex(16).encode())
-        local_devices = {folder.stat().st_dev for folder in (Path("/"), *options.folders)}
-        is_on_other_device = root.stat().st_dev not in local_devices
+        durability = durability_of(root)
+        if durability is Durability.CACHED and (why := WriteCache.find(root).why_unsafe({})):
+            say(f"warning: this run will exit with 74, because {why}")
+    if doubt:
+        say(f"warning: {root} {doubt}; check that its volume is mounted")
+    return durability
+
+
+def _why_no_volume(root: Path, folders: Iterable[Path]) -> str:
+    """Return why a directory seems to be below an empty mount point, as text that follows its path, or ""."""
     if is_in_memory(root):
-        say(f"warning: {root} is in this machine's memory; give --to a directory on a volume")
-        return True
-    if is_on_other_device or network_file_system(root) or is_on_fuse(root):
-        return False
-    say(f"warning: {root} is on the same local disk as the run or the system; check that its volume is mounted")
-    return True
+        return "is in this machine's memory"
+    own_disks = [Path("/")] if may_be_remote(root) else [Path("/"), *folders]
+    if mount_at(root) in map(mount_at, own_disks):
+        return "is on the same local disk as the run or the system"
+    return ""
+
+
+def _require_renames(own: Path) -> None:
+    """Raise CommandError unless a mount renames files and directories, by which objects and leases are committed."""
+    probe = own / f".probe-{secrets.token_hex(8)}"
+    draft = probe / "before/draft"
+    draft.parent.mkdir(parents=True)
+    try:
+        draft.write_bytes(b"spore")
+        try:
+            draft.rename(probe / "before/object")
+            if not breaks_renamed_directories(own):
+                draft.parent.rename(probe / "after")
+        except OSError as error:
+            message = f"the mount of {own.parent} cannot rename files or directories ({error.strerror})"
+            advice = "give --to the URL of its bucket, or a directory on another volume"
+            raise CommandError(f"{message}; {advice}", EXIT_USAGE, code=Code.UNSUPPORTED_REQUEST) from error
+    finally:
+        shutil.rmtree(probe, ignore_errors=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from node.ipc import runs
 from node.ipc.errors import EXIT_NOT_ACHIEVED
+from node.objectstore.volumes import Durability
 from node.run import EXIT_PREEMPTED, EXIT_UNSAFE
 from node.run.command.coverage import Coverage
 from node.run.command.supervisor import Ending
@@ -50,13 +51,13 @@ def closing_message(
     deleted: Sequence[Path],
     has_watch: bool,
     left_out: Sequence[str],
-    is_local: bool = False,
+    durability: Durability = Durability.REMOTE,
 ) -> str:
     """Word the last line after a successful flush. It says "safe" only if the flush covered the command's files.
 
     A user who reads "safe" may give up the machine, but a flush also succeeds if the command saved somewhere else.
     `deleted` has the directories that the command removed. A host without a watch has flushed nothing itself.
-    `left_out` has the paths of an interrupted save. `is_local` says that `--to` is on this machine's disk.
+    `left_out` has the paths of an interrupted save. `durability` is that of `--to`.
     """
     was_stopped = state in (runs.PREEMPTED, runs.STOPPED)
     result = f"{options.name} was {state}" if was_stopped else f"{options.name} {state}"
@@ -67,8 +68,10 @@ def closing_message(
         return f"{result}, but {options.unprotected[0]} is not protected{advice}"
     if coverage.gap:
         return f"{result}, but {coverage.gap}"  # another machine would have nothing to continue from
-    if is_local:
-        return f"{result}, and is stored in {options.to}, but only on this machine"
+    if durability is Durability.LOCAL:
+        return f"{result}, and is stored in {options.to}, which is on this machine; keep that disk"
+    if durability is Durability.UNKNOWN:
+        return f"{result}, and is stored in {options.to}; spore cannot tell whether that mount has uploaded it"
     if left_out:
         return f"{result}, and is safe up to its unfinished save {left_out[0]}{advice}"
     if has_watch:
