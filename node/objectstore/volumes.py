@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
-import psutil
-
 from node.objectstore.locations import OWN_FOLDER
 from protocol.errors import NO_REASON, Code, Reason
 from storage.mounts import RCLONE, may_be_remote, mount_at
@@ -80,7 +78,7 @@ class WriteCache:
     """The cache of the mount that has `root`. Without a `process`, spore cannot observe it."""
 
     root: Path
-    process: psutil.Process | None = None
+    process: Path | None = None  # rclone's directory in /proc
     content: Path = Path()  # the counterparts of `root` in the cache
     metadata: Path = Path()
 
@@ -107,8 +105,8 @@ class WriteCache:
 
     def written_bytes(self) -> int:
         """Return all that rclone has written to sockets and files, which rises during the upload of a large file."""
-        with suppress(psutil.Error, OSError, AttributeError):  # psutil lacks the method on kernels without accounting
-            return int(self.process.io_counters().write_chars) if self.process else 0
+        with suppress(OSError, IndexError):  # some kernels do not count; `wchar` is the second line (proc(5))
+            return int((self.process / "io").read_text().split()[3]) if self.process else 0
         return 0
 
     def why_unsafe(self, unsent: dict[str, int]) -> Reason:
@@ -135,11 +133,13 @@ def unobserved(root: Path, error: OSError) -> Reason:
     return Reason(Code.UNCONFIRMED, f"the uploads of {root} cannot be checked ({error.strerror}); check its mount")
 
 
-def _files_of_rclone() -> Iterator[tuple[psutil.Process, Path]]:
-    for process in psutil.process_iter():
-        with suppress(psutil.Error):  # it has exited, or is another user's
-            if "rclone" in process.name():
-                yield from ((process, Path(file.path)) for file in process.open_files())
+def _files_of_rclone() -> Iterator[tuple[Path, Path]]:
+    for process in Path("/proc").iterdir():
+        with suppress(OSError):  # it is no process, has exited, or is another user's
+            if b"rclone" in (process / "comm").read_bytes():
+                for descriptor in (process / "fd").iterdir():
+                    with suppress(FileNotFoundError):
+                        yield process, descriptor.readlink()
 
 
 def _is_dirty(metadata: Path) -> bool:
