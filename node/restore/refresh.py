@@ -16,10 +16,12 @@ from hashlib import sha256
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
+from node.ingest.checkpoints.names import is_log
 from node.restore.logs import EVENTS, disguised
 from node.restore.plan import is_same
 from node.restore.publication import Aside, writable
-from protocol.runs.restored_files import RestoredState, may_delete
+from node.watch.checkpoints import checkpoints_in
+from protocol.runs.restored_files import RestoredState, last_copies, may_delete
 from storage.portable.sqlite_files import SQLITE_LOGS
 from storage.portable.walk import ignore_error, walk
 from storage.snapshots.entries import Entry, InvalidSnapshotError, parse
@@ -62,6 +64,24 @@ class Refresh(Aside):
         else:
             record.written.clear()
         record.state = wanted
+
+    def keep_lost_checkpoints(self, stored_hashes: Iterable[str]) -> None:
+        """Make each restored checkpoint count as the user's, as a whole, if the store lacks one of its files."""
+        record = self.record
+        if not record.written:
+            return
+        tops = {record.state.checkpoint, *record.saves} - {""}
+        tops |= {found.path for found in checkpoints_in(Path(self._root))}
+        owners = {}
+        for path in record.written:
+            top = path
+            while top and top not in tops:
+                top = top.rpartition("/")[0]
+            if top in tops and not is_log(path):
+                owners[path] = top
+        hashes = {path: record.entries[path].text for path in owners if record.entries[path].type == "f"}
+        lost = {owners[path] for path in last_copies(hashes, stored_hashes)}
+        record.written -= {path for path in owners if owners[path] in lost}
 
     def is_current(self, entry: Entry, status: os.stat_result) -> bool:
         known = self.record.entries.get(entry.path)

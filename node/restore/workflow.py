@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -32,6 +33,7 @@ from node.restore.selection import Selection, UnmatchedError
 from node.restore.shares import listing_of_shares
 from node.restore.source import LOCAL_CODES, READ_ERRORS, Source
 from node.restore.staging import FOLDER_MODES, UNFINISHED, Staging
+from node.restore.stored_content import stored_hashes
 from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
@@ -349,7 +351,7 @@ class _Job:
             return self._restore_selection(source, row, self.only)
         work = f"{self.root}/{RESTORING}"
         listing = self._listing(source, row)
-        aside = self._aside(row)
+        aside = self._aside(row, listing)
         unfinished = rename_unfinished(listing)
         own = self._own(source, listing)
         checkpoints = (
@@ -389,7 +391,7 @@ class _Job:
         """Restore some paths. To a watch of the destination, that is an edit like any other."""
         staged = f"{self.root}/{RESTORING}/{SELECTED}"
         listing = self._listing(source, row)
-        aside = self._aside(row)
+        aside = self._aside(row, listing)
         unfinished = rename_unfinished(listing)
         whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
         if only.names_only_files_of(listing):
@@ -413,12 +415,16 @@ class _Job:
             self.warn(f"{path or 'the directory'} is missing or outdated in the snapshot: on {row['node']}, it {why}")
         return listing
 
-    def _aside(self, row: Row) -> Aside:
+    def _aside(self, row: Row, listing: Listing) -> Aside:
         """Return the handler of local data for the restore of a snapshot."""
         if self.records is None:
             return Aside(self.root)
         available = [self._state(each) for each in kept_snapshots(self.directory, self.name) if each["available"]]
         refresh = Refresh(self.root, self.records)
+        wanted = (entry.text for entry in listing.below() if row["available"])
+        refresh.keep_lost_checkpoints(
+            chain(wanted, stored_hashes(self.directory, self.name, refresh.record.state.time))
+        )
         refresh.begin(self._state(row), available)
         return refresh
 

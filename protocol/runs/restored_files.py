@@ -5,7 +5,7 @@ They may be the last copy of a state that the cluster has lost, or of one from b
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from protocol.steps import is_behind
@@ -35,6 +35,15 @@ def may_delete_saves(restored: set[str], wanted: set[str], lost: set[str], avail
     if lost & (restored | wanted):
         return False
     return not (available and any(all(is_behind(other, save) for other in available) for save in restored))
+
+
+def last_copies(hashes: Mapping[str, str], stored: Iterable[str]) -> set[str]:
+    """Return the paths of the restored checkpoint files whose hashes are not stored. A later save may be worse."""
+    missing = {*hashes.values()}
+    remaining = iter(stored)
+    while missing and (found := next(remaining, None)) is not None:
+        missing.discard(found)
+    return {path for path in hashes if hashes[path] in missing}
 
 
 def _is_as_far(state: RestoredState, restored: RestoredState) -> bool:

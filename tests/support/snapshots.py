@@ -114,6 +114,7 @@ class Watched:
         with (
             patch.multiple(Source, blocks=blocks, remains=remains),
             patch.object(workflow._Job, "_ask", return_value=rows[::-1]),
+            patch("node.restore.stored_content._candidates", return_value=[rows]),
             patch.object(workflow, "kept_snapshots", return_value=rows[::-1]),
         ):
             return restore(self.top.parent, self.name, target, warn=self.warnings.append, **options)
