@@ -28,3 +28,10 @@ def describe(run: str, request: Request, plan: Plan) -> RemovedRun:
     if request.purge and request.history and not plan.may_purge:
         row["remaining"] = [{"name": "the trash", "why": MAY_NEED_TRASH}]
     return row
+
+
+def unreadable(run: str, why: object) -> ApiError:
+    """Return the error for a purge of history whose remaining save cannot be read."""
+    name = short_name(run)
+    message = f"nothing was deleted, because the save that {name} would keep cannot be read: {why}"
+    return ApiError(f"{message}; `spore restore {name} --list --all` shows the others", code=Code.DATA_DAMAGED)

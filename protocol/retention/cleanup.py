@@ -6,7 +6,7 @@ A cluster and a bucket use the same plan. A part stays for as long as any other 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from protocol.clock import age_ms
 from protocol.composites import EPOCH_RECORDS_MAX, position_of
@@ -57,6 +57,7 @@ class Plan:
     saves: dict[str, str]  # the checkpoint of each deleted snapshot or multi-host save, by its id
     kept: dict[str, str]  # why each other one stays, unless it is the current or the last durable one
     may_purge: bool = True  # False if the trash may have the only intact save
+    to_read: set[Record] = field(default_factory=set)  # the content that must prove intact before a purge of history
 
 
 def records_below(view: StreamView, run: str) -> list[Record]:
@@ -94,6 +95,8 @@ def plan(view: StreamView, run: str, request: Request, writing: Collection[str] 
     for name, indexes, reasons, obstacle in (*_snapshots(view, run, writing), *_saves(view, run)):
         if obstacle == NEEDED and not view.is_available(indexes[0]):
             result.may_purge = False
+        elif obstacle == NEEDED and request.purge and not request.dry_run:
+            result.to_read.update(view.whole(indexes[0]) or ())
         is_meant = name == request.version or any(i.digest.hex().startswith(request.version) for i in indexes)
         if not is_meant or (obstacle == NEEDED and not request.version):
             continue

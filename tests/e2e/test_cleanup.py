@@ -1,6 +1,7 @@
 """`spore du` and `spore rm` show and free the space of runs, in a cluster and in a bucket."""
 
 import json
+import os
 import shutil
 import sys
 from contextlib import nullcontext
@@ -163,3 +164,24 @@ def test_a_watch_below_the_name_of_a_run_keeps_its_history(fleet, tmp_path):
     assert fleet.ask("a", "retired", name="solo/notes")["snapshots"]
     fleet.spore("a", "rm", "watch/solo", "--yes")
     fleet.spore("a", "undelete", "watch/solo")
+
+
+@pytest.mark.parametrize("has_home", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_a_purge_of_history_deletes_nothing_if_the_last_save_is_damaged(tmp_path, has_home):
+    with running({"home": {}}) as home:
+        to = () if has_home else ("--to", str(tmp_path / "volume"))
+        with Machine(tmp_path / "rented") as machine:
+            if has_home:
+                machine.join(home.spore("home", "token", "--guest", "--write", "solo/*").stdout.split()[-1], "gpu")
+            train(machine, *to)
+            sample = (machine.outputs / "ckpt.pt").read_bytes()[5000:5064]
+        for path in (home.nodes["home"].root if has_home else tmp_path / "volume").rglob("*"):
+            if path.is_file() and sample in path.read_bytes():
+                before = path.stat()
+                path.write_bytes(path.read_bytes().replace(sample, bytes(64)))
+                os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        refused = home.spore("home", "rm", "solo", "--history", "--purge", "--yes", *to, check=False)
+        assert refused.returncode == 1
+        assert "nothing was deleted" in refused.stderr
+        rows = json.loads(home.spore("home", "restore", "solo", "--list", "--json", *to).stdout)
+        assert {row["save"] for row in rows if row["available"]} >= {1, 2, 3}

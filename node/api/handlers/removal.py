@@ -12,7 +12,8 @@ from typing import Any
 from node.agent.agent import Agent
 from node.agent.trash import ask_each, glob_matches, is_glob
 from node.api import responses as r
-from node.api.cleanup_rows import describe
+from node.api.cleanup_rows import describe, unreadable
+from node.api.downloads import Downloads
 from node.api.handlers.erasure import ErasureHandler, confirm
 from node.api.lookup import ask_core, conflict_copies, live_versions, not_found, trash_logged, version_by_digest
 from node.api.snapshots import described, is_plain, is_save, newest_record, newest_snapshot, visible_artifacts
@@ -25,7 +26,7 @@ from node.streams.writer import StreamError, ask_all
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.composites import position_of
-from protocol.errors import NO_REASON, Code, Reason, reason_of
+from protocol.errors import NO_REASON, Code, Reason, SporeError, reason_of
 from protocol.fleet import WATCH_KIND
 from protocol.holds import INPUT_LABEL
 from protocol.leases.procedures import catch_up
@@ -133,6 +134,11 @@ class RemovalHandler:
         if not cleanup.is_selected(view, run, request):
             return []
         plan = cleanup.plan(view, run, request, agent.streams.writers)
+        intact: set[Record] = set()
+        while unread := plan.to_read - intact:
+            await self._read(run, unread)
+            intact |= unread
+            plan = cleanup.plan(view, run, request, agent.streams.writers)  # the run may have changed meanwhile
         row = describe(run, request, plan)
         if request.dry_run:
             return [row]
@@ -143,6 +149,16 @@ class RemovalHandler:
         if request.purge and plan.may_purge:
             row["remaining"] = await (self._empty(run, plan) if request.history else ErasureHandler(agent).erase([run]))
         return [row]
+
+    async def _read(self, run: str, records: set[Record]) -> None:
+        """Read and verify some content as a restore would."""
+        try:
+            for record in records:
+                download = await Downloads(self.agent).open(record, [(0, record.size)])
+                async for _ in download.blocks:
+                    pass
+        except SporeError as error:
+            raise unreadable(run, error) from error
 
     async def _empty(self, run: str, plan: cleanup.Plan) -> list[r.NameReason]:
         """Empty a run's trash on every node. Returns the nodes that have not confirmed that."""

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.api.cleanup_rows import describe
+from node.api.cleanup_rows import describe, unreadable
 from node.backup.streams.archive import StreamArchive
 from node.backup.streams.layout import PARTS, folder_of
 from node.backup.streams.targets import BucketTarget
@@ -20,6 +20,7 @@ from node.run.agent.bucket import BucketLease, run_names
 from node.run.agent.bucket_access import bucket_at
 from node.run.logs import print_note
 from node.workflows.offline_views import records_view
+from protocol.chunks import Hasher
 from protocol.clock import COUNTER_BITS
 from protocol.errors import Code, Reason
 from protocol.names import called
@@ -104,6 +105,7 @@ class StoredRuns:
         row = describe(run, request, plan)
         if request.dry_run or (plan.kept and not request.history):
             return [row]
+        _read(run, archives, plan.to_read)
         indexes = [each.index for archive in archives for each in archive.inventory.snapshots.values()]
         # No attempt may continue a run while its current snapshot is being deleted.
         with nullcontext() if request.history else lease.held_for_rollback():
@@ -115,6 +117,16 @@ class StoredRuns:
             if request.purge and not (request.history or row["remaining"]):
                 _record_deletion(run, archives, indexes)
         return [row]
+
+
+def _read(run: str, archives: list[StreamArchive], records: set[Record]) -> None:
+    """Download and verify some content. Raises ApiError and BucketError."""
+    by_folder = {archive.folder: archive for archive in archives}
+    for record in sorted(records, key=lambda each: each.name):  # the parts of a bundle follow each other
+        hasher = Hasher()
+        by_folder[folder_of(called(record.name))].read(record, hasher.update)
+        if hasher.finish()[0] != record.digest:
+            raise unreadable(run, f"the part {record.digest.hex()} is damaged")
 
 
 def _record_deletion(run: str, archives: list[StreamArchive], indexes: list[Record]) -> None:
