@@ -455,6 +455,7 @@ class VolumeMeasured:
     - `has_watch`: a watched directory is on it. Copies on another file system take no space from a trainer.
     - `charged_bytes`: the size of the other hard links, if the volume's quota may count each name of a file.
     - `backing_up`: the content of the snapshots that are being uploaded to a backup.
+    - `is_space_known`: the file system hides no quota.
     """
 
     volume: int
@@ -464,6 +465,7 @@ class VolumeMeasured:
     has_watch: bool = False
     backing_up: frozenset[Digest] = frozenset()
     charged_bytes: int = 0
+    is_space_known: bool = False
 
 
 @dataclass(frozen=True, slots=True)

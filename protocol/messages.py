@@ -360,3 +360,16 @@ def refusal_reason(text: str, default: Code) -> Reason:
     """Attach an error code to a peer's refusal or an upload error by matching its text, unless it has a code."""
     code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
     return Reason(code_in(text, code), text)
+
+
+def with_room(refusal: str, room_bytes: int) -> str:
+    """Add the room for replicas to a refusal for space. It is negative above a limit."""
+    return f"{refusal} (room for replicas: {room_bytes} bytes)"
+
+
+def room_in(refusal: str) -> int | None:
+    """Return the room that a refusal for space or for a quota states. Up to 0.5.0, only the latter does."""
+    if quota := re.search(rf"{OVER_QUOTA} (\d{{1,20}}) bytes, of which (\d{{1,20}}) ", refusal):
+        return int(quota[1]) - int(quota[2])
+    room = re.search(r"room for replicas: (-?\d{1,20}) ", refusal)
+    return int(room[1]) if room else None

@@ -21,6 +21,7 @@ from protocol.names import PRIVATE_FOLDERS, is_folder_path, is_held, private_fac
 from protocol.values import Digest, Place
 from storage.archive.tree import read_tree
 from storage.blobstore.safe_paths import place_of, signature_of
+from storage.blobstore.trash import Dropped
 from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
@@ -56,7 +57,9 @@ class Leftovers:
                 continue  # the inventory records it
             if path in handled:
                 with suppress(OSError):
-                    context.blobstore.unlink([self._place(path, digest)])
+                    context.blobstore.unlink(
+                        [self._place(path, digest)], [] if is_recorded else [Dropped.unnamed(digest)]
+                    )
             elif not (is_recorded or is_held(path)):
                 unknown += 1
         with suppress(OSError):

@@ -52,6 +52,7 @@ async def watch_disk(context: AgentContext) -> None:
         if state.capacity_bytes and not state.trouble:
             limit_bytes = state.capacity_bytes * context.core.ctx.routing.trash_percent / 100
             await context.in_thread(context.blobstore.trash.collect, int(limit_bytes))
+            await context.in_thread(context.blobstore.retry_removals)
         if context.blobstore.delta_bases.saves:
             await context.in_thread(context.blobstore.delta_bases.saves.tidy)
         if state.trouble and not before:

@@ -270,7 +270,7 @@ class NotedFiles:
     def _move_to_trash(self, note: Note, path: Path) -> bool:
         """Move a replica to the trash as a whole version, which `spore undelete` can restore.
 
-        Returns False, and leaves the file, if the trash does not accept it or is on another file system.
+        Returns False, and leaves the file, if the trash has no room or has made a copy. Raises OSError.
         """
         with opened(FileLayer(), path, FILE_FLAGS) as fd:
             hashed = hash_file(FileLayer(), fd)
@@ -278,8 +278,12 @@ class NotedFiles:
         content_mark = SNAPSHOT_MARK if note.content == SQLITE else OPEN_MARK
         meta = ((MODIFIED, note.mtime_ns), content_mark)
         record = Record(note.stream, note.hlc, note.origin, hashed.digest, hashed.blake3, hashed.size, mode, meta=meta)
+        trash = self._blobstore.trash
+        dropped = Dropped(record, TrashReason.DELETED)
         with suppress(OtherFileSystemError):
-            return self._blobstore.trash.move_in(Dropped(record, TrashReason.DELETED), path)
+            return trash.move_in(dropped, path)
+        with closing(trash.open_file(path, record.digest)) as blob:
+            trash.copy_in(dropped, blob)
         return False
 
 

@@ -30,12 +30,12 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
 
     The core then decides whether to skip a save, so that the agent's links never fill a trainer's disk.
     """
+    may_hide_quota = context.file_layer.may_hide_quota
     noted: list[Trainer] = []
     while True:
-        saving = [watch.registration for watch in watches.values() if watch.expects_save()]
-        trainers = [Trainer(each.path, stream_of(each.series or each.name), each.is_attempt) for each in saving]
+        trainers = [_trainer_of(watch) for watch in watches.values() if watch.expects_save()]
         if trainers != noted:
-            await in_thread(partial(context.blobstore.trash.note_trainers, trainers))
+            await in_thread(partial(context.blobstore.trash.note_trainers, trainers, may_hide_quota))
             noted = trainers
         began = time.monotonic()
         places = context.core.held_saves.files()
@@ -43,12 +43,18 @@ async def keep_headroom(context: AgentContext, watches: Mapping[str, Watch]) -> 
         if places and not context.store_monitor.health().trouble:
             saves = {watch.registration.path: watch.next_save_bytes() for watch in watches.values()}
             min_free_bytes = context.core.ctx.routing.min_free_bytes
-            measure = partial(context.blobstore.held_space.measure, places, saves, min_free_bytes)
+            measure = partial(context.blobstore.held_space.measure, places, saves, min_free_bytes, may_hide_quota)
+            await in_thread(context.space.trim_trash)  # the trash gives way before an unsent save does
             for event in await in_thread(measure):
                 backing_up = frozenset(digest for upload in context.backup_uploads for digest in upload)
                 context.post(replace(event, backing_up=backing_up))
         pause_seconds = POLL_SECONDS if places else IDLE_SECONDS
         await next_poll(max(pause_seconds, LOOP_FACTOR * listing_seconds))
+
+
+def _trainer_of(watch: Watch) -> Trainer:
+    terms = watch.registration
+    return Trainer(terms.path, stream_of(terms.series or terms.name), terms.is_attempt, watch.next_save_bytes())
 
 
 async def tidy_volumes(context: AgentContext, watches: Mapping[str, Watch]) -> None:

@@ -18,8 +18,8 @@ from protocol.values import Record
 
 FOR_SPACE = "the holders or the quota have no space for the newest save"
 BLOCKED = (
-    "has no space for its newest save, and the history that is left must stay; add disk space, raise the quota, "
-    "or release a hold (see `spore restore {name} --list`)"
+    "has no space for its newest save, and the history that is left must stay or would not free enough; "
+    "add disk space, raise the quota, or release a hold (see `spore restore {name} --list`)"
 )
 
 

@@ -29,7 +29,7 @@ class Admission:
         self._node = node
         self._contents = contents
         self.no_room = ""  # why this disk accepts no retired snapshots
-        self.local_runs: set[str] = set()  # the runs and watches that have saved checkpoints to this disk
+        self.local_runs: set[str] = set()  # the runs and watches that have saved to this disk, if it may hide a quota
         self.erased: dict[str, Hlc] = {}  # for each name, the time up to which a user has erased it
         self._thinned: dict[str, Numbers] = {}  # by epoch: the thinned indexes and their parts
 
@@ -94,7 +94,7 @@ class Admission:
         return not (is_thinned or self.no_room or self.is_unwanted(record))
 
     def is_unwanted(self, record: Record) -> bool:
-        """Whether a part or an index was erased, or was saved by a trainer that uses this disk."""
+        """Whether a part or an index was erased, or was saved by a trainer whose room on this disk is unknown."""
         is_local_save = record.origin == self._node and run_of(called(record.name)) in self.local_runs
         return is_local_save or self.is_erased(record)
 

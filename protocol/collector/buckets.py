@@ -1,51 +1,94 @@
 """Decides which retired snapshots of a run or a watched directory a backup keeps for a grace period.
 
-A bucket never runs out of space, and its space costs money, so the bound is a number of saves.
+They stay within a budget of bytes for each name, and are thinned like the trash of a disk.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
 
-from protocol.collector.margins import KEPT_MS
+from protocol.clock import stamp_ms
+from protocol.collector.margins import KEPT_MS, RESERVED_SAVES
+from protocol.collector.snapshots import Retired, TrashedSnapshot
+from protocol.collector.thinning import removal_order
 from protocol.composites import position_of
 from protocol.values import Record, number_in, text_in
 
-SAVES_MAX = 3  # per name: the end of the longest attempt, the furthest save, and the newest
+SAVES_MAX = 64  # per name; a new machine reads the document of each before it resumes
+STEPS_MAX = 20  # per series of multi-host saves; each is a stream, and costs a listing
+BUCKET_BYTES = 200 * 10**9  # a bucket has no size, but costs money, so `trash_percent` applies to this one
+BUCKET_SAVES = 100  # or to this many saves, if that is more
+UNKNOWN_BYTES = 10 * 10**9  # the same for a volume that may hide a quota
+VOLUME_SAVES = 30
+
+Records = tuple[Record, ...]  # the parts of a snapshot, followed by its index
 
 
-def in_grace(retired: Mapping[Record, int], kept: Sequence[Record], now_ms: int) -> list[Record]:
-    """Return the indexes that stay. `retired` has the time at which each was retired, and is ordered newest first."""
-    kept_states = set(map(_state_of, kept))
-    saves: dict[Hashable, list[Record]] = {}
-    for index, retired_ms in retired.items():
+@dataclass(frozen=True, slots=True)
+class BackupSpace:
+    """The facts about a backup's space. The defaults describe a bucket."""
+
+    free_bytes: int | None = None  # of a volume, without the room for its trainers
+    may_hide_quota: bool = False
+    is_full: bool = False  # it has just refused an upload
+
+    def budget_bytes(self, percent: float, save_bytes: int, trash_bytes: int) -> float:
+        """Return the space that one name's retired snapshots may take. They take `trash_bytes` now."""
+        if self.free_bytes is None:
+            return max(BUCKET_BYTES, BUCKET_SAVES * save_bytes) * percent / 100
+        room_bytes = self.free_bytes + trash_bytes
+        size_bytes = UNKNOWN_BYTES if self.may_hide_quota else room_bytes
+        share_bytes = max(size_bytes, VOLUME_SAVES * save_bytes) * percent / 100
+        if self.is_full:  # the shortage is unknown, so each refusal frees half
+            share_bytes = trash_bytes // 2
+        return max(0, min(share_bytes, room_bytes - RESERVED_SAVES * save_bytes))
+
+
+def in_grace(
+    retired: Mapping[Records, int], kept: Sequence[Records], now_ms: int, space: BackupSpace, percent: float
+) -> list[Record]:
+    """Return the indexes that stay. `retired` has the time at which each was retired. Both are ordered newest first."""
+    kept_states = {_state_of(records[-1]) for records in kept}
+    saves: dict[Hashable, list[Records]] = {}
+    for records, retired_ms in retired.items():
+        index = records[-1]
         if now_ms - retired_ms < KEPT_MS and _state_of(index) not in kept_states:
-            indexes = saves.setdefault(_save_of(index), [])
-            if text_in(index.meta, "job") or not indexes:
-                indexes.append(index)
-    # These differ from a kept snapshot only in files beside the checkpoint, so they do not count.
-    staying = [index for each in kept for index in saves.pop(_save_of(each), ())]
-    newest = [indexes[0] for indexes in saves.values()]
-    oldest_first = sorted([*retired, *kept], key=lambda index: index.hlc)
-    ends = {_attempt_of(index): index for index in oldest_first}.values()
-    longest = sorted((index for index in newest if index in ends), key=_attempt_length)[-1:]
-    furthest = sorted(newest, key=_progress_of)[-1:]
-    for index in list(dict.fromkeys([*longest, *furthest, *newest]))[:SAVES_MAX]:
-        staying += saves[_save_of(index)]
-    return staying
+            shares = saves.setdefault(_save_of(index), [])
+            if text_in(index.meta, "job") or not shares:
+                shares.append(records)
+    snapshots = [_described(records) for shares in saves.values() for records in shares]
+    sizes = {record.digest: record.size for records in retired for record in records}
+    sizes |= {record.digest: 0 for records in kept for record in records}
+    uses = Counter(digest for each in snapshots for digest in each.digests)
+    trash_bytes = sum(sizes[digest] for digest in uses)
+    budget_bytes = space.budget_bytes(percent, max(map(_save_bytes, [*kept, *retired]), default=0), trash_bytes)
+    units: dict[str, list[TrashedSnapshot]] = {unit: [] for unit in removal_order(snapshots)}
+    for each in snapshots:
+        units[each.unit].append(each)
+    for unit in [*units]:
+        if trash_bytes <= budget_bytes and len(units) <= SAVES_MAX:
+            break
+        for each in units.pop(unit):
+            uses.subtract(each.digests)
+            trash_bytes -= sum(sizes[digest] for digest in each.digests if not uses[digest])
+    return [each.index for each in snapshots if each.unit in units]
+
+
+def _described(records: Records) -> TrashedSnapshot:
+    """An attempt's generation is the timestamp at which it took its lease."""
+    index = records[-1]
+    began_ms = number_in(index.meta, "attempt_ms") or stamp_ms(number_in(index.meta, "generation") or 0)
+    return TrashedSnapshot(Retired(index, records[:-1], began_ms))
+
+
+def _save_bytes(records: Records) -> int:
+    return number_in(records[-1].meta, "save_size") or sum(record.size for record in records)
 
 
 def _attempt_of(index: Record) -> Hashable:
     return text_in(index.meta, "line"), number_in(index.meta, "generation")
-
-
-def _attempt_length(index: Record) -> int:
-    """An attempt's generation is the timestamp at which it took its lease."""
-    return index.hlc - (number_in(index.meta, "generation") or 0)
-
-
-def _progress_of(index: Record) -> list[int]:
-    return [number_in(index.meta, field) or 0 for field in ("step", "trained", "size")]
 
 
 def _save_of(index: Record) -> Hashable:

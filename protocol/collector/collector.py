@@ -9,12 +9,12 @@ from protocol.clock import stamp_ms
 from protocol.collector import margins
 from protocol.collector.admission import Admission
 from protocol.collector.contents import TrashContents
-from protocol.collector.entries import MS_NS, TrashEntry, TrashReason, group_prefix
+from protocol.collector.entries import MS_NS, TrashEntry, TrashReason, group_of, group_prefix, unnamed_record
 from protocol.collector.snapshots import ManifestRows, TrashedSnapshot
 from protocol.collector.thinning import levels, removal_order
 from protocol.composites import EPOCH_RECORDS_MAX
 from protocol.names import INDEX_KIND
-from protocol.values import Digest, NodeId
+from protocol.values import NO_DIGEST, Digest, NodeId
 
 
 def kept_ms(reason: TrashReason) -> int:
@@ -78,8 +78,8 @@ class Collector:
     def erase(self, name: str, versions: Iterable[TrashEntry]) -> None:
         """Remove the snapshots and parts of a name in `admission.erased`, and these versions of it."""
         self._remove_unwanted()
-        prefix = group_prefix(name)
-        parts = [entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefix)]
+        prefixes = (group_prefix(name), group_of(unnamed_record(NO_DIGEST)))  # unnamed content may be this name's
+        parts = [entry for entry in self.contents.queues[TrashReason.PART] if entry.group.startswith(prefixes)]
         if parts and self._is_written_again(name):  # a part has no record here, so a late one may be the new run's
             erased_ms = stamp_ms(self.admission.erased_until(name))
             parts = [entry for entry in parts if entry.at_ns // MS_NS <= erased_ms]

@@ -60,6 +60,10 @@ class TrashEntry:
         return TrashEntry(int(at, 16), TrashReason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
 
 
+def unnamed_record(digest: Digest) -> Record:
+    return Record("", 0, "", digest, digest, 0)
+
+
 def group_of(record: Record) -> str:
     """Hash a version's name and writer, or a part's run and stream."""
     if not is_composite(record.name):

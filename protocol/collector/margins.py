@@ -14,3 +14,6 @@ REFERENCES_MAX = 200_000  # parts that all snapshots name together; a start read
 SUPERSEDED_MAX = 100  # per name and writer: a file that is saved every second must not displace all others
 THINNED_MAX = 1_000  # remembered epochs, and ranges per epoch; a part that is forgotten is kept
 REMOVALS_MAX = 2_000  # per periodic collection, which occupies a disk thread
+
+RESERVED_SAVES = 3  # stay free beside a trainer: its next save, spore's copy of it, and one for growth and delays
+UNKNOWN_RESERVE_BYTES = 1 << 62  # no reported free space is enough for a trainer whose quota may be hidden

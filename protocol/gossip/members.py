@@ -184,7 +184,8 @@ class Membership:
     def _differs(self) -> bool:
         if self.own == self._advertised:
             return False
-        usage_differs = abs(self.own.used_bytes - self._advertised.used_bytes) > USED_SHARE * self.own.capacity_bytes
+        share = USED_SHARE if self.own.accepting else USED_SHARE / 10  # writers delete history by a full disk's figure
+        usage_differs = abs(self.own.used_bytes - self._advertised.used_bytes) > share * self.own.capacity_bytes
         return usage_differs or replace(self.own, used_bytes=self._advertised.used_bytes) != self._advertised
 
     def on_restatement_failed(self, batch: Batch) -> None:

@@ -1,7 +1,7 @@
 """Decides which unreplicated saves a node gives up, so that the trainer's next save finds space on their volume.
 
-A quota may be invisible, so reported free space never entitles spore to more than one save (`beyond_allowance`). It can
-only show that there is room for less (`to_give_up`).
+All saves stay while the volume is known to have room for the next few. Otherwise spore is entitled to one save
+(`beyond_allowance`), unless the free space shows that there is room for less (`to_give_up`).
 
 These are pure functions of a few numbers. `held_saves` applies them to the replication backlog.
 """
@@ -112,7 +112,7 @@ def in_order(saves: Sequence[HeldSave]) -> list[HeldSave]:
 
 
 def beyond_allowance(saves: Sequence[HeldSave], save_bytes: int, charged_bytes: int) -> list[HeldSave]:
-    """Return those of one trainer's saves that exceed the room for one checkpoint of `save_bytes`, on any volume.
+    """Return those of one trainer's saves that exceed the room for one checkpoint of `save_bytes`.
 
     Other files of spore take `charged_bytes` of that room. The volume may well have more, so the precious saves and
     the upload in progress always stay.

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 
 from protocol.chunks import CHUNK_BYTES
+from protocol.collector.margins import RESERVED_SAVES
 from protocol.composites import needs_of, position_of
 from protocol.events import VolumeMeasured
 from protocol.fleet import WATCH_KIND
@@ -135,7 +136,9 @@ class HeldSaves:
         written_bytes = save_bytes if is_guess else volume.progress.written_bytes  # a guess reserves only the margin
         is_saving = volume.progress.is_saving(now_ms)
         free_bytes = room_bytes - sum(place.size for place in files)
-        if is_regrouped and self._enforce_allowance(volume.groups, event):
+        largest_bytes = max([save_bytes, *(place.size for place in files)])  # a save in place needs room for its copy
+        is_ample = event.is_space_known and free_bytes >= RESERVED_SAVES * largest_bytes
+        if is_regrouped and not is_ample and self._enforce_allowance(volume.groups, event):
             return  # the next measurement shows whether that was enough
         if not save_bytes or free_bytes >= needed_bytes(save_bytes, written_bytes):
             return
@@ -158,7 +161,8 @@ class HeldSaves:
                 by_trainer.setdefault(group.series or group.stream, []).append(group)
         has_given_up = False
         for own in by_trainer.values():
-            for group, save in self._surplus(own, event):
+            surplus = self._surplus(own, event)
+            for group, save in surplus[:1] if event.is_space_known else surplus:  # one may free enough
                 self._give_up(group, save, save.size_bytes)
                 has_given_up = True
         return has_given_up

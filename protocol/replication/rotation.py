@@ -6,6 +6,7 @@ checkpoint of the same series only if all of these hold:
 - The trainer deleted it at its origin, and still keeps a newer one on the same disk.
 - `keep` newer checkpoints of the same writer are durable now.
 - No user pinned it, broadcast it, undeleted it or asked for its copies.
+- The pending checkpoint fits once all such checkpoints are deleted.
 
 The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
 `SPACE_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
@@ -28,6 +29,7 @@ from protocol.replication.deletion import is_ours
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_in, series_of
+from protocol.replication.space_check import RESUME_POINTS, would_fit
 from protocol.replication.undeletion import UNDELETED_MARK
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import (
@@ -52,7 +54,6 @@ STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs
 CONFIRM_MS = 15_000  # a holder's confirmation is valid if it arrives within this time; then the holder is asked again
 CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
 PENDING_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
-RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
 
 
 @dataclass(slots=True)
@@ -175,13 +176,16 @@ class Rotation:
         self, series: str, waiting: Record, older: Sequence[Record], missing_bytes: dict[NodeId, int]
     ) -> None:
         """Delete expendable checkpoints from the end of `older`, until no full node is missing any bytes."""
+        expendable = [*filter(self._is_expendable, older)]
+        if not would_fit(self.backlog, missing_bytes, [waiting], expendable):
+            return
         deleted = []
-        for record in reversed(older):
+        for record in reversed(expendable):
             if max(missing_bytes.values()) <= 0:
                 break
             holders = [node for node in missing_bytes if self._holds(node, record.digest)]
             frees_needed_space = any(missing_bytes[node] > 0 for node in holders)
-            if frees_needed_space and self._is_expendable(record):
+            if frees_needed_space and record.digest not in deleted:
                 self._delete(record, f"to make room for {called(waiting.name)}")
                 deleted.append(record.digest)
                 for node in holders:

@@ -9,15 +9,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from protocol.collector.buckets import SAVES_MAX, in_grace
+from protocol.collector.buckets import STEPS_MAX, BackupSpace, in_grace
 from protocol.collector.margins import KEPT_MS
-from protocol.composites import Numbers, needs_of, position_of
+from protocol.collector.thinning import levels
+from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, Numbers, needs_of, position_of, retired_epoch
 from protocol.fleet import WATCH_KIND
 from protocol.retention.erasure import is_erased
 from protocol.shares.records import is_shared
 from protocol.shares.saves import Save
 from protocol.steps import step_of
 from protocol.streams.output import is_output
+from protocol.streams.save_order import series_name
 from protocol.streams.view import Epoch, StreamView
 from protocol.values import Digest, Record
 
@@ -26,6 +28,7 @@ from protocol.values import Digest, Record
 ORPHAN_SECONDS = KEPT_MS // 1000
 ORPHAN_MARK = ".removed"
 UPLOAD_SECONDS = 3600  # a younger part gets no marker, which saves requests
+RECHECKED_STEPS = 12  # a slow backup may skip this many multi-host saves; each costs a listing
 
 Epochs = Mapping[str, Epoch]
 
@@ -160,7 +163,7 @@ def surplus_documents(
     return [*contained, *(document.key for document in retired if document.key not in needed)]
 
 
-def spared_documents(view: StreamView, backup: Backup, surplus: Collection[str]) -> list[Document]:
+def spared_documents(view: StreamView, backup: Backup, surplus: Collection[str], space: BackupSpace) -> list[Document]:
     """Return the `surplus` documents that stay for their grace period. A user's deletion has none."""
     now_ms = view.ctx.now_ms
     candidates = []
@@ -169,18 +172,38 @@ def spared_documents(view: StreamView, backup: Backup, surplus: Collection[str])
         is_candidate = document.key in surplus and document.is_complete and index.kind == WATCH_KIND
         if is_candidate and not (is_output(index.name) or view.trash.hides(index) or is_erased(view, index)):
             candidates.append(document)
-    kept = [document.index for document in backup.complete if document.key not in surplus]
-    staying = in_grace({each.index: each.retired_ms or now_ms for each in candidates}, kept, now_ms)
+    kept = [document.records for document in backup.complete if document.key not in surplus]
+    retired = {each.records: each.retired_ms or now_ms for each in candidates}
+    staying = in_grace(retired, kept, now_ms, space, view.ctx.routing.trash_percent)
     return [document for document in candidates if document.index in staying]
 
 
-def rank_steps(names: Sequence[str]) -> list[str]:
-    """Order the names of a series' retired multi-host saves, given newest first. The first `SAVES_MAX` get grace.
+def retired_series(view: StreamView, folder: str) -> dict[str, dict[str, int]]:
+    """Return the series below a name, each with the times at which its streams were last retired."""
+    series: dict[str, dict[str, int]] = {}
+    for record in sorted(view.ctx.catalog.below(f"{RETIRED}/{folder}", EPOCH_RECORDS_MAX), key=lambda each: each.hlc):
+        if found := retired_epoch(record.name):
+            name, _ = found
+            series.setdefault(series_name(name), {})[name] = record.hlc
+    return series
 
-    The second furthest comes next, because it may have had grace until now, and the caller prunes only the first few.
-    """
-    furthest = sorted(names, key=lambda name: step_of(name) or 0, reverse=True)
-    return list(dict.fromkeys([*furthest[:1], *names[:SAVES_MAX], *furthest[:2], *names]))
+
+def rank_steps(times: Mapping[str, int]) -> list[str]:
+    """Order a series' retired multi-host saves: the furthest, and then so that the first ones are spread over time."""
+    names = sorted(times, key=times.__getitem__)
+    ranks = dict(zip(names, levels(sorted(times.values())), strict=False))
+    furthest = sorted(names, key=lambda name: step_of(name) or 0)[-1:]
+    return list(dict.fromkeys([*furthest, *sorted(names, key=ranks.__getitem__)[::-1]]))
+
+
+def steps_to_prune(times: Mapping[str, int], count: int) -> dict[str, bool]:
+    """Return the retired multi-host saves that may need pruning, and whether each is among the `count` that stay."""
+    ranked = rank_steps(times)
+    staying = ranked[: min(count, STEPS_MAX)]
+    recent = sorted(times, key=times.__getitem__)[-RECHECKED_STEPS:]
+    once_furthest = sorted(times, key=lambda name: step_of(name) or 0)[-2:]
+    displaced = ranked[len(staying) : STEPS_MAX + RECHECKED_STEPS]
+    return {name: name in staying for name in (*recent, *once_furthest, *displaced)}
 
 
 def surplus_parts(

@@ -18,7 +18,8 @@ from protocol.composites import (
 from protocol.events import Declare, Inherit
 from protocol.fleet import WATCH_KIND
 from protocol.names import INDEX_KIND, called, is_composite
-from protocol.replication.rotation import RESUME_POINTS, Rotation
+from protocol.replication.rotation import Rotation
+from protocol.replication.space_check import RESUME_POINTS
 from protocol.retention import erasure
 from protocol.shares.records import is_shared
 from protocol.streams import holding, pruning

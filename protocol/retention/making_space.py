@@ -11,6 +11,7 @@ from protocol.messages import OVER_QUOTA
 from protocol.names import called
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
+from protocol.replication.space_check import would_fit
 from protocol.retention import watch_retention
 from protocol.retention.keeping import Kept, Rule
 from protocol.streams import upload_order
@@ -30,6 +31,7 @@ class Shortage:
 
     full_nodes: frozenset[NodeId]
     over_quota: bool
+    saves: Sequence[Sequence[Record]] = ()  # the records of each save that waits
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,15 +63,15 @@ class Pacing:
 def shortage_of(view: StreamView, rotation: Rotation, history: Sequence[Record]) -> Shortage | None:
     """Return what keeps the newest snapshot, or the one that is sent before it, from its copies, if that is space."""
     begun = upload_order.uploading(view, called(history[0].name))
-    records = [record for index in (history[0], begun) if index for record in view.whole(index) or ()]
-    return shortage_among(view, rotation, records, history)
+    saves = [view.whole(index) or () for index in (history[0], begun) if index]
+    return shortage_among(view, rotation, saves, history)
 
 
 def shortage_among(
-    view: StreamView, rotation: Rotation, records: Sequence[Record], history: Sequence[Record]
+    view: StreamView, rotation: Rotation, saves: Sequence[Sequence[Record]], history: Sequence[Record]
 ) -> Shortage | None:
-    """Return what keeps some records of a history from their copies, if that is a lack of space."""
-    waiting = [view.backlog.open[record.key] for record in records if record.key in view.backlog.open]
+    """Return what keeps some saves of a history from their copies, if that is a lack of space."""
+    waiting = [view.backlog.open[record.key] for save in saves for record in save if record.key in view.backlog.open]
     stuck = [pending for pending in waiting if pending.own and not pending.asked]
     refusals = [each for pending in waiting if pending.own for each in view.backlog.lacks_space(pending).items()]
     full_nodes = {node for node, why in refusals if OVER_QUOTA not in why}
@@ -80,7 +82,7 @@ def shortage_among(
         largest = max(stuck, key=lambda pending: pending.record.size)
         full_nodes.update(rotation.full_nodes(largest, stored))
         over_quota |= any(OVER_QUOTA in why for pending in stuck for _, why in pending.refused.values())
-    return Shortage(frozenset(full_nodes), over_quota) if full_nodes or over_quota else None
+    return Shortage(frozenset(full_nodes), over_quota, saves) if full_nodes or over_quota else None
 
 
 def sacrifice_for(
@@ -95,7 +97,8 @@ def sacrifice_for(
 
     These always stay: the newest durable snapshot, a held one, and one before a regression that has more progress than
     the save that needs the space. The others give way in this order: unprotected ones, the starts of attempts, those
-    before a regression, and a partly uploaded save after the durable one. Nothing gives way to a change of logs.
+    before a regression, and a partly uploaded save after the durable one. Nothing gives way to a change of logs, or
+    to a save that would not fit without all of them.
     """
     durable_at = next((at for at, index in enumerate(history) if view.was_replicated(index)), None)
     if durable_at is None or content_of(history[0]) == content_of(history[durable_at]):
@@ -115,18 +118,30 @@ def sacrifice_for(
             return (1, *progress_of(group[0]))
         return 0, max(starts.get(index.key, -1) for index in group)
 
+    held = {each.index.key for each in kept if each.hold or each.rule is Rule.CURRENT}
+    later = [i for i in history[1:durable_at] if i.key not in held and progress_of(i) <= progress_of(history[0])]
+    unfinished = [i for i in later if content_of(i) != content_of(history[0]) and _lacks_copy(view, i)]
+    needed = _parts_of(view, [index for index in everything if index.key in required and index not in unfinished])
+    freed = {part for index in everything for part in (view.whole(index) or ())[:-1] if part.digest not in needed}
+    if not any(_fits(view, save, freed, shortage) for save in shortage.saves):
+        return None
     leaving: list[Record] = []
     for group in sorted(groups.values(), key=value):
         leaving += group
         staying = [index for index in everything if index not in leaving]
         if _frees_space(view, leaving, staying, shortage):
             return Sacrifice(tuple(leaving), tuple(protections[i.key] for i in leaving if i.key in protections))
-    held = {each.index.key for each in kept if each.hold or each.rule is Rule.CURRENT}
-    later = [i for i in history[1:durable_at] if i.key not in held and progress_of(i) <= progress_of(history[0])]
-    unfinished = [i for i in later if content_of(i) != content_of(history[0]) and _lacks_copy(view, i)]
     if _frees_copies(view, unfinished, [index for index in everything if index not in unfinished], shortage):
         return Sacrifice(tuple(unfinished), (), is_unfinished=True)
     return None
+
+
+def _fits(view: StreamView, save: Sequence[Record], freed: set[Record], shortage: Shortage) -> bool:
+    backlog = view.backlog
+    wanted = [record for record in save if not view.has_copies([record])]
+    waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
+    nodes = shortage.full_nodes or {node for pending in waiting for node in pending.no_space or pending.refused}
+    return would_fit(backlog, nodes, wanted, freed - {*save}, is_quota=not shortage.full_nodes)
 
 
 def _lacks_copy(view: StreamView, index: Record) -> bool:

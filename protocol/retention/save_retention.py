@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 
 from protocol.clock import stamp_ms
-from protocol.composites import EPOCH_RECORDS_MAX, RETIRED, retired_epoch
 from protocol.events import Declare
 from protocol.fleet import Kind
 from protocol.placement.lanes import in_filter
 from protocol.replication.rotation import Rotation
 from protocol.replication.save_parts import is_save_part
+from protocol.replication.space_check import would_fit
 from protocol.retention import making_space
 from protocol.retention.keeping import Kept, Rule
 from protocol.retention.save_history import SaveHistory, point_of, progress_of
@@ -25,10 +25,10 @@ from protocol.retention.save_rollback import is_replaced
 from protocol.shares.saves import Save
 from protocol.streams import holding, upload_order
 from protocol.streams.pruning import GRACE_MS, retire_save
-from protocol.streams.save_order import by_series, is_run, run_of, series_name
+from protocol.streams.save_order import by_series, is_run, run_of
 from protocol.streams.skipping import SKIPPED
 from protocol.streams.view import StreamView
-from protocol.values import Record
+from protocol.values import NodeId, Record
 
 LATE_SHARE_MS = 15 * 60_000  # rows that gossip has missed arrive within this time, even after five failed exchanges
 NO_RULE = "it is not one of the last saves, and neither its age, a protection nor a hold keeps it"
@@ -54,14 +54,6 @@ def series_in(view: StreamView, folder: str) -> list[list[Save]]:
 
 def _series_among(saves: Sequence[Save], folder: str) -> list[list[Save]]:
     return by_series(save for save in saves if save.name.rpartition("/")[0] == folder)
-
-
-def replaced_names(view: StreamView, name: str) -> list[str]:
-    """Return the other names in a checkpoint's series that have a retired save, the most recently retired first."""
-    records = view.ctx.catalog.below(f"{RETIRED}/{name.rpartition('/')[0]}", EPOCH_RECORDS_MAX)
-    retired = filter(None, (retired_epoch(r.name) for r in sorted(records, key=lambda r: r.order, reverse=True)))
-    others = dict.fromkeys(other for other, _ in retired if other != name)
-    return [other for other in others if series_name(other) == series_name(name)]
 
 
 def outlives_expiry(view: StreamView, name: str) -> bool:
@@ -258,7 +250,7 @@ def _sacrifice_history(view: StreamView, rotation: Rotation, folder: str) -> Pru
     heads = [head for head, point in points.items() if point.content != newest or not history.is_durable(head)]
     is_waiting = bool(heads) and points[heads[0]].content == newest
     unsent = takewhile(lambda head: not history.is_durable(head), heads)
-    records = [record for head in unsent for record in announced[head].known.values()]
+    records = [[*announced[head].known.values()] for head in unsent]
     shortage = making_space.shortage_among(view, rotation, records, heads) if is_waiting else None
     if shortage is None:
         return Pruning()
@@ -281,16 +273,19 @@ def _oldest_beyond_keep(view: StreamView, rotation: Rotation, folder: str) -> li
     oldest = []
     for saves in series_in(view, folder):
         kind = view.ctx.kind(saves[0].name)
-        if kind is not None and kind.newest_kept and _lacks_space(view, rotation, saves):
+        if kind is not None and kind.newest_kept and (full := _full_nodes(view, rotation, saves)):
             durable = (save for save in saves if save.is_whole and view.has_copies(save.records))
             last = next(islice(durable, kind.newest_kept - 1, None), None)
             older = [save for save in saves if last and save.order < last.order and not view.is_declared(save.name)]
-            oldest += older[-1:]
+            freed = [record for save in older for record in save.known.values()]
+            unsent = ([r for r in save.known.values() if not view.has_copies([r])] for save in saves)
+            if any(would_fit(view.backlog, full, wanted, freed) for wanted in unsent):
+                oldest += older[-1:]
     return oldest
 
 
-def _lacks_space(view: StreamView, rotation: Rotation, saves: Sequence[Save]) -> bool:
+def _full_nodes(view: StreamView, rotation: Rotation, saves: Sequence[Save]) -> set[NodeId]:
     records = [record for save in saves for record in save.known.values()]
     waiting = (view.backlog.open[record.key] for record in records if record.key in view.backlog.open)
     stuck = (pending for pending in waiting if pending.own and not pending.asked)
-    return any(rotation.full_nodes(pending, records) for pending in stuck)
+    return {node for pending in stuck for node in rotation.full_nodes(pending, records)}

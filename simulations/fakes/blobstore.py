@@ -15,6 +15,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.clock import modified_ns
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.fleet import Routing
+from protocol.messages import with_room
 from protocol.names import PEERS_FOLDER
 from protocol.replication.speculative import Waste
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Place, Record
@@ -139,7 +140,8 @@ class SimBlobStore:
         if not self.has_space(more):
             self.on_trouble("disk_full")
             self.on_full()
-            return f"the disk of {self.node} has {self.store.used_bytes()} bytes used and its cap is {self.cap_bytes()}"
+            why = f"the disk of {self.node} has {self.store.used_bytes()} bytes used and its cap is {self.cap_bytes()}"
+            return with_room(why, self._room_bytes())
         if len(self.staged) >= STAGED_MAX:
             return f"{self.node} has {STAGED_MAX} partial artifacts already"
         staged = self.staged.setdefault(record.digest, Staged(record))
@@ -151,8 +153,11 @@ class SimBlobStore:
 
     def has_space(self, size_bytes: int) -> bool:
         """Whether a replica of this size fits below the cap and leaves `min_free_bytes`, as the agent requires."""
+        return size_bytes <= self._room_bytes()
+
+    def _room_bytes(self) -> int:
         limit_bytes = min(self.cap_bytes(), self.store.capacity_bytes - self.routing.min_free_bytes)
-        return self.store.used_bytes() + size_bytes <= limit_bytes
+        return limit_bytes - self.store.used_bytes()
 
     def _missing(self, record: Record) -> tuple[ChunkRange, ...]:
         staged = self.staged[record.digest]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from protocol.collector.buckets import BackupSpace
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage, Fleet
 from protocol.names import called, is_composite
@@ -103,7 +104,7 @@ class Uploader:
         documents.sort(key=lambda document: document.index.order, reverse=True)
         backup = Backup(tuple(documents), tuple(objects.values()))
         surplus = backup_retention.surplus_documents(epochs, backup)
-        for spared in backup_retention.spared_documents(self.node.core.streams, backup, surplus):
+        for spared in backup_retention.spared_documents(self.node.core.streams, backup, surplus, BackupSpace()):
             oracle.retired_ms.setdefault(spared.key, self.node.core.ctx.now_ms)
             surplus.remove(spared.key)
         parts = backup_retention.surplus_parts(epochs, backup, surplus, (), 0)

@@ -110,10 +110,11 @@ class BlobStore:
         self.volume_links = self._private.volume_links
         self.held_space = HeldSpace(store, self._files, self.volume_links)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
-        self.trash = space.trash = Trash(store, self._files, self._has_file, self._lookups.catalog)
+        self.trash = space.trash = Trash(store, self._files, self._has_file, self._lookups.catalog, space.can_spare)
         self._removal = Removal(
             store, self._files, self._places, self._private, self._lookups, self.revalidator, self.trash, space
         )
+        self.retry_removals = self._removal.unlink_again
         self._folder_spool = FolderSpool(self.trees, self._private, self._staging, space, copy_max_bytes)
         self._folder_publisher = FolderPublisher(
             self.trees, self._staging, space, self._lookups, self.open_blob, self._private
@@ -180,9 +181,9 @@ class BlobStore:
 
     def trash_logged(self, dropped: Dropped) -> None:
         """Copy a version that is about to be deleted to the trash, if its content is stored inline in the WAL."""
-        with suppress(StoreError):
+        with suppress(OSError, StoreError):
             content = self._lookups.inline_of(dropped.record.digest)
-            if content is not None and self.space.can_spare(len(content)):
+            if content is not None:
                 self.trash.copy_in(dropped, InlineBlob(content))
 
     def remains(self, digest: Digest, offset: int) -> bytes:

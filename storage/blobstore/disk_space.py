@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 from protocol.errors import Code, Reason
 from protocol.fleet import Routing
+from protocol.messages import with_room
 from protocol.values import Digest
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
@@ -105,6 +106,8 @@ class TrashSize(NamedTuple):
 class Evictable(Protocol):
     """The part of `storage.blobstore.trash.Trash` that `DiskSpace` calls, under its own lock."""
 
+    reserve_bytes: int  # stay free for the next saves of the trainers on this disk
+
     def size(self, exact: bool = False) -> TrashSize: ...
 
     def evict(self, size_bytes: int, replicas_only: bool = False) -> bool: ...
@@ -163,7 +166,7 @@ class DiskSpace:
         self._caches: tuple[Cache, ...] = ()
         self._requested: list[Digest] = []  # once for each waiting request
         self.trash: Evictable | None = None
-        self.trash_bytes = 0  # as of the last `state` call
+        self.trash_bytes = 0  # as of the last measurement
 
     def register_caches(self, speculative_bytes: Callable[[], int], *spares: Cache) -> None:
         """Register the caches to drop when space is short, and a getter for the size of speculative uploads."""
@@ -220,7 +223,6 @@ class DiskSpace:
             self._trouble = self._get_trouble()
             self._decide(usage)
             seen = usage or DiskUsage(0, 0)
-            self.trash_bytes = self.trash.size().total_bytes if self.trash else 0
             return DiskState(
                 self._accepting,
                 self._local,
@@ -262,7 +264,18 @@ class DiskSpace:
             self._reservations[digest] = _Reservation(whole_bytes, whole_bytes, {transfer})
             self._pending_bytes += whole_bytes
             self._reserved_bytes += whole_bytes
+        elif usage and not (is_requested or self._trouble or refusal is QUOTA_REACHED):
+            return Reason(Code.DISK_FULL, with_room(refusal, self._replica_room(usage, self.trash_bytes)))
         return refusal
+
+    def _replica_room(self, usage: DiskUsage, trash_bytes: int) -> int:
+        """Return the bytes of replicas that would fit with an empty trash. It is negative above a limit."""
+        limits = self._limits
+        limit_bytes = min(usage.total_bytes - limits.min_free_bytes, int(usage.total_bytes * limits.cap_percent / 100))
+        room_bytes = limit_bytes - usage.used_bytes - self._pending_bytes + trash_bytes
+        if limits.max_bytes is None:
+            return room_bytes
+        return min(room_bytes, limits.max_bytes - self._held_and_reserved_bytes())
 
     def allocated(self, digest: Digest) -> None:
         """Note that a reservation's blocks are allocated, so the file system now reports them."""
@@ -361,21 +374,21 @@ class DiskSpace:
         limits = self._limits
         used_bytes = usage.used_bytes + self._pending_bytes - size.total_bytes - FEASIBLE_SLACK_BYTES
         local_max = usage.total_bytes - used_bytes - limits.min_free_bytes
-        replica_max = min(local_max, int(usage.total_bytes * limits.cap_percent / 100.0) - used_bytes)
-        if limits.max_bytes is not None:
-            replica_max = min(replica_max, limits.max_bytes - self._held_and_reserved_bytes() + FEASIBLE_SLACK_BYTES)
+        replica_max = self._replica_room(usage, size.total_bytes) + FEASIBLE_SLACK_BYTES
         return sum(each for each in coming if each <= replica_max), own_bytes if own_bytes <= local_max else 0
 
     def _shortage(self, usage: DiskUsage, size: TrashSize, coming_bytes: int, own_bytes: int) -> tuple[int, int]:
         """How much trash to evict for the disk's limits, and how much of the replicas in it for `max_bytes`.
 
-        The trash stays below the thresholds at which acceptance resumes, so it never affects the hysteresis. It also
-        never exceeds the remaining free space: a program that writes between two measurements needs that headroom.
+        The cap evicts trash only for a replica that then fits. The trash never causes an emergency, and leaves room for
+        the trainers. It also never exceeds the free space, which a program needs between two measurements.
         """
         limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
         free_bytes = usage.total_bytes - used_bytes - own_bytes
-        over_cap = used_bytes + 1 - int(usage.total_bytes * (limits.cap_percent - RESUME_POINTS) / 100.0)
-        under_min = limits.min_free_bytes + limits.min_free_bytes // RESUME_SHARE - free_bytes
+        percent = limits.cap_percent if coming_bytes else limits.emergency_percent - RESUME_POINTS
+        over_cap = used_bytes + 1 - int(usage.total_bytes * percent / 100.0)
+        reserve_bytes = self.trash.reserve_bytes if self.trash else 0
+        under_min = limits.min_free_bytes + limits.min_free_bytes // RESUME_SHARE + reserve_bytes - free_bytes
         over_free = (size.total_bytes - free_bytes + 1) // 2
         held_bytes = self._held_and_reserved_bytes() + coming_bytes + size.replica_bytes
         over_max = 0 if limits.max_bytes is None else held_bytes - limits.max_bytes
@@ -385,6 +398,7 @@ class DiskSpace:
         """Measure the disk, after dropping the trash and caches that could keep these bytes from fitting."""
         kept = any(self._caches)  # check first: the disk still reports caches that are being dropped
         usage = self._usage_after_eviction(coming, own_bytes)
+        self.trash_bytes = self.trash.size().total_bytes if self.trash else 0
         if kept and not self._is_ample(usage, sum(coming), own_bytes):
             for spare in self._caches:
                 spare.drop_all()
@@ -442,7 +456,7 @@ class DiskSpace:
             self._accepting = self._local = False
             return
         pending_bytes = self._pending_bytes
-        used_percent = 100.0 * (usage.used_bytes + pending_bytes) / usage.total_bytes
+        used_percent = 100.0 * (usage.used_bytes - self.trash_bytes + pending_bytes) / usage.total_bytes
         resume_percent = self._limits.cap_percent - RESUME_POINTS
         self._accepting = used_percent < (self._limits.cap_percent if self._accepting else resume_percent)
         stop_bytes = self._limits.min_free_bytes

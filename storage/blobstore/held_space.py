@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +13,7 @@ from protocol.events import VolumeMeasured
 from protocol.names import is_folder_path, is_held
 from protocol.values import Place
 from storage.blobstore.disk_space import DiskUsage, disk_usage
+from storage.blobstore.quotas import hides_free_space
 from storage.blobstore.store import Store
 from storage.blobstore.volume_links import VolumeLinks
 from storage.files import FileLayer, file_system_of, opened
@@ -26,6 +27,7 @@ UNKNOWN_USAGE = DiskUsage(0, 1 << 60)  # some FUSE mounts report no size, so onl
 class _Volume:
     free_bytes: int
     may_charge_links: bool
+    is_space_known: bool
     charged_bytes: int = 0
     files: list[Place] = field(default_factory=list)
     save_bytes: int = 0
@@ -38,7 +40,13 @@ class HeldSpace:
     files: FileLayer
     links: VolumeLinks
 
-    def measure(self, places: Sequence[Place], saves: Mapping[str, int], min_free_bytes: int) -> list[VolumeMeasured]:
+    def measure(
+        self,
+        places: Sequence[Place],
+        saves: Mapping[str, int],
+        min_free_bytes: int,
+        may_hide_quota: Callable[[Path, int], bool] = hides_free_space,
+    ) -> list[VolumeMeasured]:
         """Measure the file systems of some private files. `saves` has each watched directory's next save. Blocks.
 
         The free space is read first, so a file that is deleted meanwhile is never counted twice.
@@ -55,7 +63,8 @@ class HeldSpace:
                 if device not in volumes:
                     usage = disk_usage(self.files, path.parent) or UNKNOWN_USAGE
                     free_bytes = usage.available_bytes - min_free_bytes * (device == root_device)
-                    volumes[device] = _Volume(free_bytes, self._may_charge_links(path.parent))
+                    is_known = usage is not UNKNOWN_USAGE and not may_hide_quota(path.parent, device)
+                    volumes[device] = _Volume(free_bytes, self._may_charge_links(path.parent), is_known)
                 if self._takes_space(place, path):
                     volumes[device].files.append(place)
                 elif volumes[device].may_charge_links:
@@ -66,7 +75,15 @@ class HeldSpace:
                     volume.save_bytes += save_bytes
                     volume.has_watch = True
         return [
-            VolumeMeasured(key, v.free_bytes, v.save_bytes, tuple(v.files), v.has_watch, charged_bytes=v.charged_bytes)
+            VolumeMeasured(
+                key,
+                v.free_bytes,
+                v.save_bytes,
+                tuple(v.files),
+                v.has_watch,
+                charged_bytes=v.charged_bytes,
+                is_space_known=v.is_space_known,
+            )
             for key, v in volumes.items()
         ]
 

@@ -4,16 +4,31 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from storage import mounts
 from storage.files import FileLayer
-from storage.mounts import may_be_remote
 
 # A network file system may report the error of a write only at the next sync.
 ALLOCATING_CALLS = ("open", "mkdir", "writev", "pwrite", "ftruncate", "fallocate", "fsync", "fdatasync")
+# The mount options for the quotas of users and groups (ext4(5), xfs(5)), and the source of a pod's `emptyDir`.
+_LIMITED_MOUNT = r",(usr|grp)j?quota|kubernetes\.io~empty-dir"
+
+
+def hides_free_space(path: Path, device: int) -> bool:
+    """Whether a file system may have a limit that `statvfs` does not show. Blocks."""
+    limited = _LIMITED_MOUNT
+    if "KUBERNETES_SERVICE_HOST" in os.environ:  # a pod's limit on ephemeral storage also covers its writable layer
+        limited += "| - overlay "
+    line = rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .*({limited})"
+    with suppress(OSError):
+        if re.search(line, mounts.MOUNTS_FILE.read_text(errors="replace")):
+            return True
+    return mounts.may_be_remote(path)
 
 
 class QuotaLayer(FileLayer):
@@ -27,7 +42,7 @@ class QuotaLayer(FileLayer):
 
     def may_hide_quota(self, path: Path, device: int) -> bool:
         """Whether a copy that no allowance limits could take a trainer's room on the file system of `path`. Blocks."""
-        return device in self.limited_devices or may_be_remote(path)
+        return device in self.limited_devices or hides_free_space(path, device)
 
     def take_refusal(self, device: int) -> bool:
         """Return whether a device has refused a write since the last call."""

@@ -1,6 +1,6 @@
 """Durably removes a file or directory of the store, but only if it is unmodified since it was recorded.
 
-Content that the collector keeps is moved to the trash instead.
+Content that the collector keeps is moved to the trash instead. If that fails, the file stays until a retry works.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from storage.files import FileLayer
 
 @dataclass(eq=False)
 class Removal:
-    """Deletes stored files. Thread-safe. A file that a put in progress needs is left to the next sweep."""
+    """Deletes stored files. Thread-safe. A file that a put in progress needs is left to `unlink_again`."""
 
     store: Store
     _files: FileLayer
@@ -49,7 +49,7 @@ class Removal:
     _space: DiskSpace
 
     def __post_init__(self) -> None:
-        self._unlink_later: dict[str, tuple[Place, dict[Digest, Dropped]]] = {}  # pinned; the next sweep retries
+        self._unlink_later: dict[str, tuple[Place, dict[Digest, Dropped]]] = {}  # pinned, or the move failed
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped], borrowed: Sequence[Place]) -> tuple[str, ...]:
         """Remove the files, moving one copy of each `dropped` version to the trash. Return why any file was kept.
@@ -69,6 +69,8 @@ class Removal:
                     folders.add(place.path.rstrip("/").rpartition("/")[0])
                 self.revalidator.links.release(place.path)  # also if a user had deleted the replica already
             except StoreError as error:
+                if isinstance(error.__cause__, OSError):
+                    self._unlink_later[place.path] = (place, wanted)
                 stayed.append(reason_of(error))
         for folder in sorted(folders):
             try:
@@ -77,7 +79,8 @@ class Removal:
                 stayed.append(reason_of(failure(error, f"sync the directory {folder or '.'}")))
         for place in borrowed:
             if place.digest in wanted and wanted[place.digest].reason is not TrashReason.PART:  # its owner moves a part
-                self._copy_to_trash(place, wanted.pop(place.digest))
+                with suppress(StoreError):
+                    self._copy_to_trash(place, wanted.pop(place.digest))
         for each in reversed(ranked):
             if each.reason is not TrashReason.PART:
                 self._trash.refer(each)
@@ -90,13 +93,13 @@ class Removal:
         try:
             return self._unlink_if_ours(place, wanted)
         except OtherFileSystemError:
-            dropped = wanted.pop(place.digest)
-        self._copy_to_trash(place, dropped)
+            self._copy_to_trash(place, wanted[place.digest])
+        del wanted[place.digest]
         return self._unlink_if_ours(place, wanted)
 
     def _copy_to_trash(self, place: Place, dropped: Dropped) -> None:
-        if self._space.can_spare(place.size) and (blob := self.revalidator.open(place, Confidence.SAME)):
-            with closing(blob):
+        if blob := self.revalidator.open(place, Confidence.SAME):
+            with closing(blob), storage_errors(f"copy {place.path} to the trash"):
                 self._trash.copy_in(dropped, blob)
 
     def _move_to_trash(
@@ -141,15 +144,17 @@ class Removal:
             self._private.sync()
 
     def unlink_again(self) -> int:
-        """Retry the removals that a put in progress blocked, unless the manifest now lists the file."""
+        """Retry the removals that were blocked, unless the manifest now lists the file. A failure ends the round."""
         freed_bytes = 0
-        for path, (place, wanted) in list(self._unlink_later.items()):
-            with suppress(StoreError), self._private.removing(path) as free:
-                if not free:
-                    continue
-                del self._unlink_later[path]
-                if self._lookups.place_at(path) is None and self._unlink_one(place, wanted):
-                    freed_bytes += place.size
+        for path in [*self._unlink_later]:
+            waiting = self._unlink_later.pop(path, None)
+            if waiting is None or self._lookups.place_at(path) is not None:
+                continue
+            place, wanted = waiting
+            dropped = [wanted[place.digest]] if place.digest in wanted else []
+            if self.unlink([place], dropped, ()):
+                break
+            freed_bytes += place.size
         return freed_bytes
 
     def _unlink_one(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
@@ -163,6 +168,9 @@ class Removal:
             except FileNotFoundError:
                 return False
             status = entry_status(self._files, folder.path / parts[-1])
+            target = self._private.volume_links.target(place.path)
+            if target and place.digest in wanted and self._trash.may_copy_from(target):
+                raise OtherFileSystemError
             self._places.drop(place.path)
             if status is None:
                 return True  # still sync the directory: an earlier removal may have failed to

@@ -22,22 +22,30 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from protocol.collector.collector import Collector
-from protocol.collector.entries import GROUP_DIGITS, MS_NS, RECORD_BYTES, VERSION_REASONS, TrashEntry, group_of, run_of
+from protocol.collector.entries import (
+    GROUP_DIGITS,
+    MS_NS,
+    RECORD_BYTES,
+    VERSION_REASONS,
+    TrashEntry,
+    group_of,
+    run_of,
+    unnamed_record,
+)
 from protocol.collector.entries import TrashReason as TrashReason  # noqa: PLC0414 - a part of this module's interface
-from protocol.collector.margins import DELETED_KEPT_MS
+from protocol.collector.margins import DELETED_KEPT_MS, RESERVED_SAVES, UNKNOWN_RESERVE_BYTES
 from protocol.collector.snapshots import ManifestRows, Retired, TrashedSnapshot
 from protocol.errors import Code, SporeError
 from protocol.names import INDEX_KIND, called, is_composite, path_key
 from protocol.values import DIGEST_BYTES, SNAPSHOT_MARK, SPACE_MARK, Digest, Hlc, Record, State
 from storage.archive.tree import read_tree, remove_tree
 from storage.blobstore.blobs import Blob, FileBlob, write_blob
-from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize
+from storage.blobstore.disk_space import BLOCK_BYTES, TrashSize, disk_usage
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.safe_paths import StatSignature, place_of, signature_of
 from storage.blobstore.store import Store
 from storage.blobstore.trash_entries import pack_retired, record_fields, record_from, unpack_retired
 from storage.blobstore.trees import layout_of
-from storage.errors import StoreError
 from storage.files import FileLayer, opened
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import make_deletable
@@ -48,7 +56,7 @@ SYNCED_BYTES_MIN = 1 << 20  # smaller entries are not synced: deleting thousands
 RELOAD_SECONDS = 60.0  # between periodic listings of a shared trash; a shortage of space lists it at once
 MTIME_SLACK_NS = 2 * SECOND_NS  # a directory modified this recently may change again with the same mtime
 PAGE_ENTRIES = 1_000  # records that one call of `page` reads
-TRAINER_DISK = "a trainer saves to its disk"
+TRAINER_DISK = "a trainer saves to its disk, whose free space cannot be known"
 SWITCHED_OFF = "its trash_percent is 0"
 
 
@@ -57,6 +65,11 @@ class Dropped(NamedTuple):
 
     record: Record
     reason: TrashReason
+
+    @classmethod
+    def unnamed(cls, digest: Digest) -> Dropped:
+        """Describe content whose record is gone."""
+        return cls(unnamed_record(digest), TrashReason.PART)
 
     @classmethod
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
@@ -96,6 +109,7 @@ class Trainer(NamedTuple):
     folder: str
     stream: str
     is_attempt: bool  # `spore run` began the watch
+    save_bytes: int = 0  # of its next save
 
 
 class OtherFileSystemError(SporeError):
@@ -105,10 +119,18 @@ class OtherFileSystemError(SporeError):
 
 
 class Trash:
-    """Executes the collector's decisions. Thread-safe; blocks. `is_held` says whether the store has a digest."""
+    """Executes the collector's decisions. Thread-safe; blocks.
+
+    `is_held` says whether the store has a digest, and `can_spare` whether the disk has room for more bytes.
+    """
 
     def __init__(
-        self, store: Store, files: FileLayer, is_held: Callable[[Digest], bool], catalog: ManifestRows | None
+        self,
+        store: Store,
+        files: FileLayer,
+        is_held: Callable[[Digest], bool],
+        catalog: ManifestRows | None,
+        can_spare: Callable[[int], bool],
     ) -> None:
         self._store = store
         self._files = files
@@ -120,7 +142,11 @@ class Trash:
         self._collector = Collector(store.node, catalog)
         self._contents = self._collector.contents
         self.admission = self._collector.admission
+        self._can_spare = can_spare
         self._is_trainers_disk = False
+        self.reserves: Counter[int] = Counter()  # by device: the bytes that stay free for its trainers
+        self.reserve_bytes = 0  # the same for this disk, if its free space is known
+        self._unwritten: dict[TrashEntry, bytes] = {}  # the records of snapshots; each collection tries again
         self._limit_bytes = 0  # of the last collection
         self._names: dict[str, str] = {}  # caches the name of each group of versions for `erase`
         self._listed_mtime_ns: int | None = None
@@ -133,9 +159,9 @@ class Trash:
     # --- adding ---
 
     def move_in(self, dropped: Dropped, path: Path, listing: Path | None = None) -> bool:
-        """Move a file or directory into the trash. Returns False, with `path` untouched, if that fails.
+        """Move a file or directory into the trash. Returns False, with `path` untouched, if it has no room.
 
-        The caller syncs the directory that contained `path`. Raises OtherFileSystemError.
+        The caller syncs the directory that contained `path`. Raises OtherFileSystemError, or OSError if it must stay.
         """
         try:
             entry = self._entry(dropped, disk_bytes_of(self._files, path))
@@ -147,13 +173,17 @@ class Trash:
         except OSError as error:
             if error.errno == errno.EXDEV:
                 raise OtherFileSystemError from error
-            return False
+            if error.errno == errno.EDQUOT or (error.errno == errno.ENOSPC and not self._can_spare(0)):
+                return False  # otherwise no deletion could free a full disk
+            raise
         return True
 
     def copy_in(self, dropped: Dropped, blob: Blob) -> None:
-        """Copy a file that cannot be moved. The caller has checked for free space. A failure adds nothing."""
+        """Copy a file that cannot be moved, if the disk has room for it. Raises OSError and StoreError."""
+        if not self._can_spare(blob.size + self.reserve_bytes):
+            return
         entry = self._entry(dropped, _whole_blocks(blob.size) + BLOCK_BYTES)
-        with suppress(OSError, StoreError), self._adding(entry, dropped) as target:
+        with self._adding(entry, dropped) as target:
             self._write(target, lambda fd: write_blob(blob, fd), synced=True)
 
     def refer(self, dropped: Dropped) -> None:
@@ -199,10 +229,18 @@ class Trash:
                 content = json.dumps(pack_retired(retired)).encode()
                 entry = self._entry(Dropped(retired.index, TrashReason.SNAPSHOT), len(content))
                 self._contents.add(entry, TrashedSnapshot(retired))
-                with suppress(OSError):
-                    self._create_folder()
-                    self._write_json(entry, content, synced=True)
+                self._unwritten[entry] = content
+        self._write_records()
+
+    def _write_records(self) -> None:
         with suppress(OSError):
+            for entry in [*self._unwritten]:
+                with self._lock:
+                    if entry in self._unwritten:
+                        self._create_folder()
+                        self._delete_files(entry)  # of an earlier try
+                        self._write_json(entry, self._unwritten[entry], synced=True)
+                        del self._unwritten[entry]
             self._files.fsync_dir(self.folder)
 
     def named_part(self, digest: Digest) -> Dropped | None:
@@ -211,7 +249,7 @@ class Trash:
             is_trashed = any(entry.has_content for entry in self._contents.by_digest.get(digest))
         if is_trashed or digest not in self._contents.named:
             return None
-        return Dropped(Record("", 0, "", digest, digest, 0), TrashReason.PART)
+        return Dropped.unnamed(digest)
 
     def _entry(self, dropped: Dropped, disk_bytes: int) -> TrashEntry:
         record = dropped.record
@@ -277,6 +315,8 @@ class Trash:
     def collect(self, limit_bytes: int) -> None:
         """Delete the entries that are too old or exceed the limit. Call this every few seconds."""
         with self._lock:
+            if self._unwritten:
+                self._write_records()
             self._limit_bytes = limit_bytes
             self.admission.no_room = TRAINER_DISK if self._is_trainers_disk else ""
             if not limit_bytes:
@@ -287,15 +327,33 @@ class Trash:
             self._collector.collect(self.clock_ns() // MS_NS, self.monotonic_ns() // MS_NS, limit_bytes)
             self._delete_removed()
 
-    def note_trainers(self, trainers: Iterable[Trainer]) -> None:
-        """Note who is saving now. A mere watch may have no trainer, so it ends only its own trash."""
+    def note_trainers(self, trainers: Iterable[Trainer], may_hide_quota: Callable[[Path, int], bool]) -> None:
+        """Leave room for the next saves of these trainers, or accept nothing if that room cannot be known.
+
+        A mere watch may have no trainer, so it ends only its own trash.
+        """
         has_attempt = False
-        for folder, stream, is_attempt in trainers:
+        reserves: Counter[int] = Counter()
+        for folder, stream, is_attempt, save_bytes in trainers:
             with suppress(OSError):
-                if self._files.stat(Path(folder)).st_dev == self._files.stat(self._store.root).st_dev:
+                device = self._files.stat(Path(folder)).st_dev
+                is_unknown = may_hide_quota(Path(folder), device)
+                reserves[device] += UNKNOWN_RESERVE_BYTES if is_unknown else RESERVED_SAVES * save_bytes
+                if is_unknown and device == self._store.device:
                     self.admission.local_runs.add(run_of(stream))
                     has_attempt |= is_attempt
         self._is_trainers_disk = has_attempt
+        self.reserves = reserves
+        own_bytes = reserves[self._store.device]
+        self.reserve_bytes = own_bytes if own_bytes < UNKNOWN_RESERVE_BYTES else 0
+
+    def may_copy_from(self, path: Path) -> bool:
+        """Whether the trainers on another volume can spare a file's space until it is copied. Raises OSError."""
+        usage = disk_usage(self._files, path)
+        if usage is None:
+            return False
+        status = self._files.lstat(path)
+        return self.could_keep(status.st_size) and usage.available_bytes >= self.reserves[status.st_dev]
 
     def no_room(self) -> str:
         """Return why this node keeps no retired snapshots, or ""."""
@@ -327,6 +385,7 @@ class Trash:
     def _delete_removed(self) -> bool:
         removed = self._collector.take_removed()
         for entry in removed:
+            self._unwritten.pop(entry, None)
             self._delete_files(entry)
         return bool(removed)
 
@@ -359,7 +418,7 @@ class Trash:
             self._listed_mtime_ns = mtime_ns if abs(time.time_ns() - mtime_ns) > MTIME_SLACK_NS else None
             contents = self._contents
             known = {entry.id: entry for queue in contents.queues.values() for entry in queue}
-            found = {name.partition(".")[0] for name in names}
+            found = {name.partition(".")[0] for name in names} | {entry.id for entry in self._unwritten}
             for gone in known.keys() - found:
                 contents.discard(known[gone])
             for entry in filter(None, map(TrashEntry.parsed, sorted(found - known.keys()))):
@@ -432,10 +491,10 @@ class Trash:
         """The bytes that were trashed under a digest. They are not verified: the caller must hash them."""
         for path in reversed(self._paths(digest)):
             with suppress(OSError, ValueError):
-                return self._open(path, digest)
+                return self.open_file(path, digest)
         return None
 
-    def _open(self, path: Path, digest: Digest) -> Blob:
+    def open_file(self, path: Path, digest: Digest) -> Blob:
         relpath = path.relative_to(self._store.root).as_posix()
         if path.is_dir():  # `copy_in` stores a directory as its archive
             tree = read_tree(path)

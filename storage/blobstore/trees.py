@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from protocol.chunks import CHUNK_BYTES, Hasher
+from protocol.errors import SporeError
 from protocol.names import OWN_FOLDER, is_held
 from protocol.values import Digest, Place
 from storage.archive.layout import InvalidListingError, Layout, Listing
@@ -265,12 +266,12 @@ class Trees:
             self.files.rename(folder, temp_file)
             try:
                 _require_ours(place, temp_file)
-            except (StoreError, OSError):  # it was modified concurrently, or is unreadable
+                self.files.fsync_dir(folder.parent)
+                if keep is not None:
+                    keep(temp_file, self.folder / f"{place.digest.hex()}.json")
+            except (SporeError, OSError):  # it was modified concurrently, is unreadable, or cannot enter the trash
                 self.files.rename(temp_file, folder)  # at worst this replaces an empty directory
                 raise
-            self.files.fsync_dir(folder.parent)
-        if keep is not None:
-            keep(temp_file, self.folder / f"{place.digest.hex()}.json")
         self.discard(temp_file)
 
     def held(self) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize("percent", [10, 0])
-def test_a_holder_keeps_retired_saves_and_the_trainer_keeps_none(tmp_path: Path, percent: int) -> None:
+def test_a_holder_keeps_retired_saves(tmp_path: Path, percent: int) -> None:
     saves = [some_bytes(1 << 20, step) for step in range(4)]
     with running({name: HOSTS[name] for name in "ab"}, trash_percent=percent) as fleet:
 
@@ -29,7 +29,6 @@ def test_a_holder_keeps_retired_saves_and_the_trainer_keeps_none(tmp_path: Path,
             fleet.spore("b", "watch", str(tmp_path), "--name", "run", "--keep-last", "1", "--wait")
             seen.update(files("a", "versions/*"))
         fleet.until(lambda: len(seen.difference(files("a", "versions/*"))) > 1, "a save is retired")
-        fleet.until(lambda: not files("b", "trash/*"), "the trainer has no trash")
         if not percent:
             fleet.until(lambda: not files("a", "trash/*"), "the holder has no trash")
             return

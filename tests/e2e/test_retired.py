@@ -12,7 +12,6 @@ import pytest
 
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
-from protocol.collector.buckets import SAVES_MAX
 from tests.e2e.test_buckets import arrived, fleet_with
 from tests.e2e.test_run_bucket_history import Run
 from tests.e2e.test_run_history import TRAINER, step_in
@@ -176,7 +175,7 @@ def test_a_half_upgraded_cluster_goes_back_to_a_retired_save(old, tmp_path):
 
 
 @pytest.mark.soak
-def test_a_bucket_keeps_a_few_retired_saves_and_the_run_goes_back_to_one(store: Store, tmp_path):
+def test_a_bucket_keeps_retired_saves_and_the_run_goes_back_to_one(store: Store, tmp_path):
     with Machine(tmp_path / "1", store.env) as machine:
         run = Run(machine, f"{store.new_bucket()}/runs")
         run.start()
@@ -185,7 +184,8 @@ def test_a_bucket_keeps_a_few_retired_saves_and_the_run_goes_back_to_one(store: 
         rows = json.loads(run.restore("--list", "--all", "--json"))
         ids = {row["step"]: row["snapshot"] for row in rows if row["rule"] == "retired"}
         steps = ids.keys() - {row["step"] for row in rows if row["rule"] != "retired"}
-        assert (rows[0]["step"], len(steps)) == (11, SAVES_MAX)
+        assert rows[0]["step"] == 11
+        assert {row["step"] for row in rows} >= {*range(1, 12)}
         step = min(steps)
         run.restore(tmp_path / "look", "--snapshot", ids[step])
         assert (tmp_path / f"look/step-{step}.pt").exists()
@@ -215,7 +215,7 @@ def test_the_last_release_does_not_see_a_retired_save_in_a_bucket_and_continues_
 
 
 @pytest.mark.soak
-def test_a_bucket_keeps_the_last_retired_saves_of_two_hosts(store: Store, tmp_path):
+def test_a_bucket_keeps_the_retired_saves_of_two_hosts(store: Store, tmp_path):
     url = store.new_bucket()
     with fleet_with(store, {"url": url}, {"a": {}}) as fleet:
         for step in range(6):
@@ -226,8 +226,11 @@ def test_a_bucket_keeps_the_last_retired_saves_of_two_hosts(store: Store, tmp_pa
                 fleet.ask("a", "share", name=name, job=job(host), save="1", keep_last=1, **terms)
             fleet.ask("a", "outside", name=name, timeout_seconds=GENEROUS_SECONDS)
             saves(fleet, "a", "watch/job", (f"step-{step}", True))
-        fleet.until(lambda: "step-0" not in str(keys_of(store, url)), "it is pruned", GENEROUS_SECONDS)
-        assert sum("step-3" in key and key.endswith(".removed") for key in keys_of(store, url)) == 2
+
+        def marks(step):
+            return sum(f"step-{step}" in key and key.endswith(".removed") for key in keys_of(store, url))
+
+        fleet.until(lambda: [*map(marks, range(4))] == [2] * 4, "they are retired", GENEROUS_SECONDS)
 
 
 def purge(fleet, node, name):

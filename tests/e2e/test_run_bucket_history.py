@@ -87,6 +87,11 @@ class Run:
         return list(json.loads(self.restore("--list", "--json")))
 
 
+def kept_documents(store: Store, url: str) -> int:
+    """Count the snapshots that have no marker."""
+    return sum(-1 if key.endswith(".removed") else 1 for key in keys_of(store, url) if "/snapshots/" in key)
+
+
 def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(store: Store, tmp_path: Path) -> None:
     url = f"{store.new_bucket()}/runs"
     with Machine(tmp_path / "1", store.env) as machine:
@@ -98,14 +103,14 @@ def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(s
         second, third = Run(two, url), Run(three, url)
         assert second.start() == "step-800.pt"
         assert "was last written in" not in two.said()  # only the home directory differs
-        second.save(*range(1, 9))  # enough to fill the grace period's bound
-        objects = len(keys_of(store, url))
+        second.save(*range(1, 9))
+        kept = kept_documents(store, url)
         second.save(*range(9, 14), 900)
         words = shlex.split(two.heard(r"use: (spore restore .*)\n")[1])
         good = words[words.index("--rollback") + 1]
         assert "is live on" in third.restore("--rollback", good, code=1)
         second.end()
-        assert len(keys_of(store, url)) <= objects + 6  # a few snapshots await the next upload's pruning
+        assert kept_documents(store, url) <= kept + 3  # a few snapshots await the next upload's pruning
 
         assert third.start() == "step-900.pt"
         third.save(901, 902, 903, 904)

@@ -90,17 +90,26 @@ def test_saves_that_wait_for_their_upload_give_way(
             fleet.until(lambda: ".spore-held" not in os.listdir(volume), "the links are gone", GENEROUS_SECONDS)
 
 
-def test_reported_free_space_is_not_used_for_more_than_one_save(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_same_disk", [True, False])
+def test_unsent_saves_stay_while_there_is_room(
+    is_same_disk: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shares, "COPIED_BYTES_MAX", MIB)
-    with tmpfs(tmp_path / "volume", 50 * SAVE) as volume, watching(volume / "root", volume / "out", "64 MiB") as fleet:
-        train(fleet, volume / "out", range(1, 4))
-        fleet.until(lambda: shutil.disk_usage(volume).used < 2.2 * SAVE, "one deleted save is left", GENEROUS_SECONDS)
+    root = tmp_path / ("volume/root" if is_same_disk else "root")
+    with tmpfs(tmp_path / "volume", 90 * SAVE) as volume, watching(root, volume / "out", "1 MiB") as fleet:
+        train(fleet, volume / "out", range(1, 7))
+
+        def steps() -> dict[int, str]:
+            rows = fleet.ask("a", "snapshots", name="run") + fleet.ask("a", "retired", name="run")["snapshots"]
+            return {row["step"]: row["snapshot"] for row in rows if row["available"] and row["step"]}
+
+        fleet.until(lambda: len(steps()) == 6, "every save is kept or in the trash", GENEROUS_SECONDS)
+        fleet.spore("a", "restore", "run", str(tmp_path / "look"), "--snapshot", steps()[2])
+        assert not given_up(fleet)
         hook = Run("hook", required=True, directory=fleet.nodes["a"].folder)
         hook.after_save(save_checkpoint(volume / "hook", 9, SAVE))
         started(fleet, "b", "c")
-        published = volume / "root/checkpoints/hook/checkpoint-9"
+        published = root / "checkpoints/hook/checkpoint-9"
         fleet.until(published.exists, "a local disk with room publishes a hook's save", GENEROUS_SECONDS)
 
 

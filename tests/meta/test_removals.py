@@ -36,7 +36,7 @@ OUTSIDE_THE_STORE = tuple(
 # For each reason, the modules and the number of their calls.
 ALLOWED = {
     "execute the decisions of the gate and the collector": """
-        storage/blobstore/removal.py:4 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
+        storage/blobstore/removal.py:5 storage/blobstore/trash.py:2 storage/blobstore/trees.py:4
         storage/blobstore/volume_links.py:1 node/objectstore/directory.py:2
     """,
     "call `Removal`": """

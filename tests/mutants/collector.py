@@ -65,7 +65,7 @@ SCOPE_MUTANTS = caught_by(
     (
         "erases the parts of other names",
         "collector",
-        "[TrashReason.PART] if entry.group.startswith(prefix)",
+        "[TrashReason.PART] if entry.group.startswith(prefixes)",
         "[TrashReason.PART]",
     ),
     ("erases later saves", "admission", "return record.hlc <= self.", "return 0 <= self."),
@@ -88,5 +88,10 @@ BUCKET_MUTANTS = caught_by(
     "tests/protocol/test_bucket_grace.py",
     "protocol/collector",
     ("gives a backup's retired saves no grace", "buckets", "now_ms - retired_ms < KEPT_MS", "False"),
-    ("lets a crash loop displace a backup's good save", "buckets", "[*longest, *furthest, *newest]", "newest"),
+    (
+        "lets a crash loop displace a backup's good save",
+        "buckets",
+        "in removal_order(snapshots)",
+        "in sorted(each.unit for each in snapshots)",
+    ),
 )

@@ -282,7 +282,7 @@ def test_a_rejection_below_the_cap_names_the_bytes_that_do_not_fit() -> None:
     assert space.reserve(1, A, 9 * K) == ""
     assert space.reserve(1, B, 2 * K) == (
         f"the disk is 60.0% used and its cap is 70%: {2 * K} bytes more do not fit, "
-        f"in addition to {9 * K} bytes that are reserved for incoming transfers"
+        f"in addition to {9 * K} bytes that are reserved for incoming transfers (room for replicas: {K} bytes)"
     )
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from protocol.messages import NO_SPACE
 from storage.blobstore import disk_space
-from storage.blobstore.quotas import QuotaLayer
+from storage.blobstore.quotas import QuotaLayer, hides_free_space
 from storage.files import FileLayer
 from tests.storage.test_outside import CONTENT, OtherFileSystem, Volume
 from tests.storage.test_trash import SIZE, dropped, listed
@@ -51,3 +51,13 @@ def test_a_file_whose_link_exceeds_the_quota_is_read_in_place(tmp_path: Path, mo
     volume = Volume(tmp_path, FileLayer())
     monkeypatch.setattr(FileLayer, "link", exceed_quota)
     assert volume.read(volume.place()) == CONTENT
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_hidden"),
+    [("xfs d rw,noquota", False), ("xfs d rw,usrquota", True), ("ext4 d rw,grpjquota=a", True), ("nfs4 d rw", True)],
+)
+def test_the_mount_shows_whether_free_space_is_known(tmp_path, monkeypatch, mount, is_hidden) -> None:
+    (tmp_path / "mounts").write_text(f"1 0 8:1 / / rw - {mount}\n2 1 8:11 / /other rw - xfs e rw,usrquota\n")
+    monkeypatch.setattr("storage.mounts.MOUNTS_FILE", tmp_path / "mounts")
+    assert hides_free_space(tmp_path, os.makedev(8, 1)) == is_hidden

@@ -24,7 +24,7 @@ from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.safe_paths import place_of, signature_of
 from storage.blobstore.store import open_store
-from storage.blobstore.trash import Dropped, Trainer
+from storage.blobstore.trash import TRAINER_DISK, Dropped, Trainer
 from storage.blobstore.trash_entries import SNAPSHOT_GLOB
 from storage.files import FileLayer
 from tests.support.blobstores import hashed, record_of, some_bytes
@@ -279,15 +279,49 @@ def test_a_start_with_a_wrong_clock_expires_nothing(holder: Holder) -> None:
     assert holder.restorable() == [save]
 
 
-def test_a_trainers_disk_gets_no_trash(holder: Holder, tmp_path: Path) -> None:
+def test_the_trash_leaves_room_for_a_trainers_next_saves(holder: Holder, tmp_path: Path) -> None:
+    holder.origin = "here"
+    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, True, 18 * SAVE)], lambda *_: False)
+    holder.trash.collect(DISK)
+    for _ in range(10):
+        holder.drop(holder.save())
+        assert holder.usage().available_bytes >= 54 * SAVE
+    assert len(holder.restorable()) == 5
+
+
+def test_other_files_evict_no_trash_unless_that_helps(holder: Holder) -> None:
+    save = holder.drop(holder.save())
+    for percent in range(60, 76):
+        holder.other_bytes = DISK * percent // 100 + SAVE // 2
+        assert holder.space.state().accepting == (percent < 70)
+    assert holder.space.reserve(1, b"d" * 32, SAVE)
+    assert holder.restorable() == [save]
+    holder.other_bytes = DISK * 97 // 100
+    holder.space.state()
+    assert holder.restorable() == []
+
+
+def test_a_save_that_was_retired_while_the_trash_was_broken_enters_it_later(holder: Holder) -> None:
+    holder.trash.folder.touch()
+    save = holder.save()
+    assert holder.blobstore.unlink(holder.commit_drop(save), [Dropped.of(record, ()) for record in save])
+    holder.trash.folder.unlink()
+    holder.trash.collect(DISK)
+    holder.blobstore.retry_removals()
+    holder.restart()
+    assert holder.restorable() == [save]
+    assert holder.trash_bytes() > SAVE
+
+
+def test_a_trainers_disk_with_a_hidden_quota_gets_no_trash(holder: Holder, tmp_path: Path) -> None:
     holder.origin = "here"
     holder.drop(holder.save())
-    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, is_attempt=True)])
+    holder.trash.note_trainers([Trainer(str(tmp_path), holder.stream, is_attempt=True)], lambda *_: True)
     holder.trash.collect(DISK)
     holder.origin = "other"
     holder.drop(holder.save())
-    assert (holder.trash_bytes(), holder.trash.no_room()) == (0, "a trainer saves to its disk")
-    holder.trash.note_trainers([Trainer("/proc", holder.stream, is_attempt=True)])
+    assert (holder.trash_bytes(), holder.trash.no_room()) == (0, TRAINER_DISK)
+    holder.trash.note_trainers([Trainer("/proc", holder.stream, is_attempt=True)], lambda *_: True)
     holder.trash.collect(DISK)
     save = holder.drop(holder.save())
     assert holder.restorable() == [save]
@@ -309,7 +343,7 @@ def test_erasing_covers_trashed_and_still_listed_content_but_no_later_save(holde
 def test_a_root_peer_removes_whole_snapshots(tmp_path: Path) -> None:
     one, other = (Holder(tmp_path, node, shared=True) for node in ("one", "other"))
     saves = [one.drop(one.save()) for _ in range(2)]
-    assert other.space.reserve(1, b"d" * 32, 39 * SAVE) == ""
+    assert other.space.reserve(1, b"d" * 32, 40 * SAVE) == ""
     assert one.restorable() == saves[1:]
     assert len(one.trash.retired()) == 1
 

@@ -158,8 +158,22 @@ def test_a_file_on_another_file_system_is_copied(tmp_path: Path) -> None:
     assert trashed(bench, dropped(bench, "a", some_bytes(SIZE))) == some_bytes(SIZE)
 
 
-def test_a_failing_trash_does_not_prevent_the_deletion(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, Failing(errno.ENOSPC))
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES, errno.ENOSPC])
+def test_a_file_stays_until_its_move_to_the_trash_works(tmp_path: Path, code: int) -> None:
+    files = Failing(code)
+    bench = Bench(tmp_path, files)
+    record, place = stored(bench, "a", b"bytes")
+    del bench.manifest.places[place.path]
+    assert bench.blobstore.unlink([place], [Dropped(record, TrashReason.DELETED)])
+    bench.blobstore.retry_removals()
+    assert (bench.root / "a").read_bytes() == b"bytes"
+    files.code = errno.EXDEV
+    bench.blobstore.retry_removals()
+    assert ((bench.root / "a").exists(), trashed(bench, record)) == (False, b"bytes")
+
+
+def test_a_deletion_frees_a_quota_that_has_no_room_for_trash(tmp_path: Path) -> None:
+    bench = Bench(tmp_path, Failing(errno.EDQUOT))
     dropped(bench, "a", b"bytes")
     assert list(bench.blobstore.trash.folder.iterdir()) == []
 

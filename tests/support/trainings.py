@@ -117,7 +117,9 @@ class Volume:
         held = tuple(place for place in node.core.held_saves.files() if place.digest not in self.files)
         free_bytes = store.free_bytes() - node.core.ctx.routing.min_free_bytes + self.hidden_bytes
         self.truth.surplus.update(self._surplus())
-        node.handle(VolumeMeasured(0, free_bytes, self.share_bytes, held, has_watch=True))
+        node.handle(
+            VolumeMeasured(0, free_bytes, self.share_bytes, held, has_watch=True, is_space_known=not self.hidden_bytes)
+        )
 
     def _surplus(self) -> list[Digest]:
         """Return the files of the deleted saves but one: the oldest that is being uploaded, or else the newest."""

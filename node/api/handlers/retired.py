@@ -19,13 +19,13 @@ from node.api.retired_rows import retired_rows, with_its_step
 from node.backup.ssh_index import noted
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.runtime import procedures
+from protocol.collector.buckets import STEPS_MAX
 from protocol.composites import is_index
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords
 from protocol.holds import Hold
 from protocol.names import INDEX_KIND
-from protocol.retention import erasure
-from protocol.retention.backup_retention import rank_steps
+from protocol.retention.backup_retention import rank_steps, retired_series
 from protocol.retention.retired import Recoverable, is_retired, kept_ids, recoverable
 from protocol.streams import holding
 from protocol.streams.summary import short_name, stream_of
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from node.ipc.json_types.runs import RetiredListing
 
 SEARCHES_MAX = 8  # names whose last search is remembered, because a restore requests each part separately
-BUCKET_STREAMS_MAX = 16  # a run and its last retired multi-host saves; each costs a listing
+BUCKET_STREAMS_MAX = 128  # a run and its retired multi-host saves; each costs a listing
 
 Source = Callable[[], AsyncGenerator[bytes]]
 
@@ -83,9 +83,6 @@ class RetiredHandler:
         agent = self._agent
         stream = stream_of(name)
         search = _Search()
-        if agent.core.ctx.scope is not None:
-            search.not_asked["the cluster"] = Reason(Code.PERMISSION_DENIED, "a guest cannot read its trash")
-            return search
 
         async def ask(node: NodeId) -> None:
             answer = await trash.query(agent, node, "retired", stream, seconds)
@@ -95,7 +92,11 @@ class RetiredHandler:
             if answer["no_room"]:
                 search.no_room[node] = answer["no_room"]
 
-        search.not_asked = await trash.ask_each(agent, ask)
+        if agent.core.ctx.scope is None:
+            search.not_asked = await trash.ask_each(agent, ask)
+        else:
+            await ask(agent.node)  # it has the saves that were never sent
+            search.not_asked["the cluster"] = Reason(Code.PERMISSION_DENIED, "a guest cannot read its trash")
         for uploads in list(agent.external.buckets.each.values()):
             try:
                 await asyncio.wait_for(self._search_bucket(uploads, stream, search), seconds)
@@ -108,7 +109,8 @@ class RetiredHandler:
         return search
 
     async def _search_bucket(self, uploads: Uploads, stream: str, search: _Search) -> None:
-        streams = rank_steps(erasure.streams_of(self._agent.core.ctx, stream))
+        series = retired_series(self._agent.core.streams, stream).values()
+        streams = [stream, *(name for times in series for name in rank_steps(times)[:STEPS_MAX] if name != stream)]
         for each in filter(uploads.takes_stream, streams[:BUCKET_STREAMS_MAX]):
             for record in await uploads.streams.retired_records(each):
                 search.records[record.name] = record

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
@@ -12,13 +13,13 @@ from node.backup.contents import NoBytesError, with_content
 from node.backup.streams import planning
 from node.backup.streams.archive import BUNDLE_BYTES_MAX, BUNDLED_BYTES_MAX, Inventory, StreamArchive
 from node.backup.streams.layout import Snapshot, folder_of, part_key
+from node.backup.streams.space import space_of
 from node.backup.streams.targets import SshTarget, Target
 from node.objectstore.values import BucketError, Source
-from protocol.collector.buckets import SAVES_MAX
+from protocol.collector.buckets import BackupSpace
 from protocol.retention import backup_controls, backup_retention
-from protocol.retention.backup_retention import rank_steps
 from protocol.retention.erasure import is_erased
-from protocol.retention.save_retention import replaced_names
+from protocol.streams.save_order import series_name
 from protocol.values import Digest, Record
 from storage.errors import BlobChangedError
 
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 UPLOADS_AT_ONCE = 4
 COMMIT_POLL_SECONDS = 0.02  # while pruning waits for a retirement or a hold to reach the disk
 SNAPSHOTS_MIN = 2  # per pass, before it ends for a newer one: the history advances although the writer never rests
-PREDECESSORS_MAX = 16  # checkpoints that are deleted when a later one has arrived; each costs a listing
 
 T = TypeVar("T")
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -118,6 +118,10 @@ class StreamCopier:
                 located |= dict.fromkeys(packed, key)
                 self._count(key, sum(record.size for record in group))
             await _each(self._store_alone, [record for record in absent if located[record.digest] is None])
+        except BucketError as error:
+            if getattr(error.__context__, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
+                await self.prune(is_full=True)
+            raise
         finally:
             self._context.backup_uploads.remove(digests)
         return {digest: key for digest, key in located.items() if key and key != part_key(digest)}
@@ -136,11 +140,14 @@ class StreamCopier:
         self._uploaded.add(key)
         self.size_bytes += size_bytes
 
-    async def prune(self, has_successor: bool = False, has_grace: bool = True) -> bool:
+    async def prune(self, has_successor: bool = False, has_grace: bool = True, is_full: bool = False) -> bool:
         """Mark or delete retired snapshots. A deleted stream keeps its last snapshot, marked as removed.
 
         Returns False if that mark must wait, because this node may still lack newer records of the stream.
         """
+        space = await self._in_thread(
+            partial(space_of, self.archive.target, self._context.blobstore.trash.reserves, is_full)
+        )
         while backup_controls.is_committing(self._view, self.stream):  # noqa: ASYNC110 - the core has no event for this
             await asyncio.sleep(COMMIT_POLL_SECONDS)
         epochs, backup = self._view.epochs(self.stream), self.archive.inventory.backup
@@ -150,8 +157,7 @@ class StreamCopier:
         if erased := self._erased():
             self._uploaded.update(self.archive.inventory.objects)
         surplus = {*backup_retention.surplus_documents(epochs, backup, has_successor, kept), *erased}
-        has_grace = has_grace and self._view.ctx.routing.trash_percent != 0
-        spared = backup_retention.spared_documents(self._view, backup, surplus) if has_grace else []
+        spared = backup_retention.spared_documents(self._view, backup, surplus, space) if has_grace else []
         documents = sorted(surplus - {each.key for each in spared})
         retiring = [each.key for each in spared if not each.retired_ms]
         parts = backup_retention.surplus_parts(epochs, backup, documents, self._uploaded, time.time())
@@ -168,8 +174,9 @@ class StreamCopier:
                 return False
             await self._in_thread(partial(self.archive.mark_removed, key))
         current = backup_retention.current_documents(epochs, backup)
-        if not (self._cleared or has_successor) and backup_retention.whole_save(current):
-            await self._prune_predecessors()
+        save = backup_retention.whole_save(current)
+        if not has_successor and ((is_full and self._view.saves(self.stream)) or (save and not self._cleared)):
+            await self._prune_predecessors(space, sum(record.size for share in save for record in share.records))
         return True
 
     def _erased(self) -> list[str]:
@@ -185,13 +192,18 @@ class StreamCopier:
         if (await self.survey()).unreadable or self._erased():
             raise BucketError(f"a hold or a damaged object keeps {self.archive.folder}; delete that prefix yourself")
 
-    async def _prune_predecessors(self) -> None:
-        """Delete the retired steps of a multi-host checkpoint's series. Until now they were the backup's newest."""
-        for rank, name in enumerate(rank_steps(replaced_names(self._view, self.stream))[:PREDECESSORS_MAX]):
+    async def _prune_predecessors(self, space: BackupSpace, save_bytes: int) -> None:
+        """Thin the retired steps of a multi-host checkpoint's series. `save_bytes` is 0 until this one is whole."""
+        series = backup_retention.retired_series(self._view, self.stream.rpartition("/")[0])
+        times = series.get(series_name(self.stream), {})
+        times.pop(self.stream, None)
+        count = space.budget_bytes(self._view.ctx.routing.trash_percent, save_bytes, 0) / max(1, save_bytes)
+        for name, has_grace in backup_retention.steps_to_prune(times, int(count)).items():
             earlier = StreamCopier(self._context, name, self.archive.target, self._in_thread)
+            earlier._cleared = True
             if (await earlier.survey()).objects:
-                await earlier.prune(has_successor=True, has_grace=rank < SAVES_MAX)
-        self._cleared = True
+                await earlier.prune(has_successor=save_bytes > 0, has_grace=has_grace)
+        self._cleared = save_bytes > 0
 
 
 async def _each(work: Callable[[Record], Awaitable[T]], records: Sequence[Record]) -> list[T]:

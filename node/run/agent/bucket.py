@@ -8,6 +8,7 @@ at once; where a store ignores them, the loser finds the other's token at its ne
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import socket
 import threading
@@ -40,6 +41,7 @@ RELEASE_SECONDS = RETRY_SECONDS + SILENT_SECONDS  # outlasts the retries of a re
 LIVE_SECONDS = 60.0  # `spore runs` shows a run as interrupted if its lease is older by our clock
 LEASES = ".spore/runs/"
 LEASE_BYTES = 1024  # it is padded, because a FUSE client may cut a new version to the size that it has cached
+TRASH = "files/.spore/trash"
 DISK_LIMITS = {"max_disk_usage_percent": 99, "min_free_disk_percent": 1}  # the node stores nothing for others
 
 
@@ -47,7 +49,18 @@ def private_node(data: Path, location: Location, run: str) -> Path:
     """Prepare and return the data directory of the node that stores one run in one bucket. Later attempts reuse it."""
     directory = data / "runs" / _node_name(location, run)
     prepare_node(directory, location, uploads=True)
+    _take_over_trash(directory)
     return directory
+
+
+def _take_over_trash(directory: Path) -> None:
+    """Move the trash of the stopped runs' nodes to this one, because only a running agent frees it for a trainer."""
+    for trash in directory.parent.glob(f"*/{TRASH}"):
+        owner = trash.parents[2]
+        if not (owner == directory or is_locked(owner) or is_locked(directory)):
+            with suppress(OSError):
+                for entry in trash.iterdir():
+                    os.renames(entry, directory / TRASH / entry.name)
 
 
 def _node_name(location: Location, run: str) -> str:

@@ -294,10 +294,12 @@ def test_history_gives_way_oldest_first_but_not_what_must_stay():
     run.train(800, 5, 1)
     run.post(holding.declared(holding.user_hold(run.train(2), "keep")))
     run.train(3, 4, 6)
-    run.train(7, durable=False)
-    shortage, gone = making_space.Shortage(frozenset({"gamma"}), over_quota=False), []
+    newest = run.view.whole(run.train(7, durable=False))
+    shortage, gone = making_space.Shortage(frozenset({"gamma"}), False, [[replace(newest[0], size=1_000)]]), []
     policy, history = run.policy()
     kept = policy.explain(history)
+    too_large = replace(shortage, saves=[[replace(newest[0], size=1 << 50)]])
+    assert not making_space.sacrifice_for(run.view, history, kept, too_large)
     while sacrifice := making_space.sacrifice_for(run.view, history, kept, shortage):
         gone += [Summary.of(index).step for index in sacrifice.snapshots]
         history = [index for index in history if index not in sacrifice.snapshots]
@@ -312,11 +314,11 @@ def test_no_history_gives_way_to_a_log_or_where_it_frees_nothing():
     run.snapshot(durable=False)
     policy, history = run.policy()
     assert not making_space.sacrifice_for(
-        run.view, history, policy.explain(history), making_space.Shortage(frozenset(), True)
+        run.view, history, policy.explain(history), making_space.Shortage(frozenset({"gamma"}), True, [history[:1]])
     )
     run.train(4, durable=False)
     policy, history = run.policy()
-    elsewhere = making_space.Shortage(frozenset({"zeta"}), over_quota=False)
+    elsewhere = making_space.Shortage(frozenset({"zeta"}), False, [history[:1]])
     assert not making_space.sacrifice_for(run.view, history, policy.explain(history), elsewhere)
 
 

@@ -1,6 +1,7 @@
 """A full fleet deletes checkpoints that the trainer has rotated out, and no others, to store a new one."""
 
 import json
+import random
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +13,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
+from protocol.messages import room_in, with_room
 from protocol.replication.lineage import Lineages
 from protocol.replication.rotation import ON_DISK
 from protocol.replication.undeletion import restored_record
@@ -160,9 +162,27 @@ def test_a_refusal_for_another_reason_deletes_nothing() -> None:
     assert deleted(alpha) == []
 
 
-@pytest.mark.parametrize(("used_percent", "expected"), [(99, [1]), (10, [])], ids=["full", "draining"])
-def test_a_peer_that_accepts_nothing_counts_only_if_its_disk_is_full(used_percent: int, expected: list[int]) -> None:
-    alpha = trainer(accepting=False, capacity_bytes=100 << 40, used_bytes=used_percent << 40)
+@pytest.mark.parametrize(("room_bytes", "expected"), [(0, [1]), (-8_000, [])])
+def test_checkpoints_are_deleted_only_if_the_new_one_then_fits(room_bytes: int, expected: list[int]) -> None:
+    alpha = trainer()
+    save(alpha, 7, why=with_room(FULL, room_bytes))
+    assert deleted(alpha) == expected
+
+
+def test_a_truncated_refusal_states_its_room_or_none() -> None:
+    chance = random.Random(1)
+    for _ in range(200):
+        room_bytes = chance.randrange(-(2**62), 2**62) >> chance.randrange(62)
+        text = with_room(FULL, room_bytes)
+        assert {room_in(text[:end]) for end in range(len(text))} == {None, room_bytes}
+
+
+@pytest.mark.parametrize(
+    ("used_bytes", "expected"), [(0, [1]), (1 << 29, []), (-(1 << 29), [])], ids=["full", "other files", "draining"]
+)
+def test_a_peer_that_accepts_nothing_counts_only_if_its_disk_is_full(used_bytes: int, expected: list[int]) -> None:
+    """`used_bytes` counts from the point at which `min_free_bytes` are left."""
+    alpha = trainer(accepting=False, capacity_bytes=2 << 30, used_bytes=(1 << 30) + used_bytes)
     save(alpha, 7)
     assert deleted(alpha) == expected
 

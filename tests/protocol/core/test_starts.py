@@ -78,7 +78,8 @@ def test_starts_give_way_to_the_newest_save_last_even_if_they_are_ahead_of_it():
     policy, history = run.policy()
     kept = policy.explain(history)
     gone = []
-    while sacrifice := making_space.sacrifice_for(run.view, history, kept, making_space.Shortage(frozenset(), True)):
+    shortage = making_space.Shortage(frozenset({"gamma"}), True, [[replace(history[0], size=1_000)]])
+    while sacrifice := making_space.sacrifice_for(run.view, history, kept, shortage):
         gone += [Summary.of(index).step for index in sacrifice.snapshots]
         history = [index for index in history if index not in sacrifice.snapshots]
         kept = [each for each in kept if each.index not in sacrifice.snapshots]

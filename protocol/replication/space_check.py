@@ -1,0 +1,64 @@
+"""Checks the premise of every deletion of kept data for space: the refused data fits afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from protocol.messages import room_in
+from protocol.replication.pending import ReplicationBacklog
+from protocol.values import NodeId, Record
+
+RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
+
+
+def would_fit(
+    backlog: ReplicationBacklog,
+    nodes: Iterable[NodeId],
+    wanted: Collection[Record],
+    freed: Collection[Record],
+    is_quota: bool = False,
+) -> bool:
+    """Whether deleting `freed` lets one of the refusing nodes take `wanted`, or all of them together.
+
+    A guest's quota is common to all nodes, and counts content wherever it is stored.
+    """
+    members = backlog.members
+    total_bytes = 0
+    unplaced = {*wanted}
+    for node in members.alive.keys() & nodes:
+        stores = {row.store for row in members.alive.values() if is_quota or row.node == node} - {backlog.ctx.store}
+        stored = {r for r in (*wanted, *freed) if any(held.store in stores for held in backlog.copies_of(r.digest))}
+        lacking = {record for record in wanted if not (record in stored or _is_arriving(backlog, node, record))}
+        room_bytes = _room_after(backlog, node, wanted, _size(stored.intersection(freed)))
+        if lacking and _size(lacking) <= room_bytes:
+            return True
+        total_bytes += max(0, room_bytes)
+        unplaced &= lacking
+    return not is_quota and len(unplaced) > 1 and _size(unplaced) <= total_bytes
+
+
+def _size(records: Iterable[Record]) -> int:
+    return sum({record.digest: record.size for record in records}.values())
+
+
+def _is_arriving(backlog: ReplicationBacklog, node: NodeId, record: Record) -> bool:
+    """Whether a node has reserved the space for a record already."""
+    pending = backlog.open.get(record.key)
+    return pending is not None and pending.was_taken and node in pending.asked and node not in (pending.no_space or ())
+
+
+def _room_after(backlog: ReplicationBacklog, node: NodeId, wanted: Iterable[Record], freed_bytes: int) -> int:
+    """Return a node's room after a deletion. Its last refusal is more exact than its member row."""
+    row = backlog.members.alive[node]
+    routing = backlog.ctx.fleet.routing_for(node)
+    cap_bytes = int(row.capacity_bytes * routing.disk_cap_percent / 100)
+    room_bytes = min(cap_bytes, row.capacity_bytes - routing.min_free_bytes) - row.used_bytes
+    if not row.accepting:
+        reopens = row.used_bytes - freed_bytes < cap_bytes - row.capacity_bytes * RESUME_POINTS / 100
+        if routing.max_bytes is not None:  # it may have reached that limit
+            room_bytes = min(0, room_bytes)
+        return room_bytes + freed_bytes if reopens else 0
+    waiting = (backlog.open[record.key] for record in wanted if record.key in backlog.open)
+    _, refusal = max(((each.no_space or each.refused).get(node, (0, "")) for each in waiting), default=(0, ""))
+    stated_bytes = room_in(refusal)
+    return freed_bytes + (max(0, room_bytes) if stated_bytes is None else stated_bytes)

@@ -1,0 +1,136 @@
+"""A save from shortly before a divergence outlasts many later ones, and the trash never fails a trainer."""
+
+import json
+import shutil
+import subprocess
+import sys
+import zipfile
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.agents import running
+from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.network_volume import network_volume
+from tests.support.rented import Machine
+from tests.support.trees import save_checkpoint
+
+pytestmark = pytest.mark.system
+soak = pytest.mark.soak
+GOOD = 4
+SAVE_BYTES = 2_000_000
+# Keeps one checkpoint, and waits until each is durable. The run `own` then stays alive.
+TRAINER = f"""
+import os, sys, time, zipfile
+from pathlib import Path
+from node.ipc.client import Client
+name, out, saves = sys.argv[1:]
+data = Path(os.environ["SPORE_DIR"])
+node = next(data.glob(f"runs/{{name}}-*"), data)
+for step in range(1, int(saves) + 1):
+    with zipfile.ZipFile(Path(out, f"step-{{step}}.pt"), "w") as file:
+        file.writestr("loss", "nan" if step > {GOOD} else "0.5")
+        file.writestr("data.pkl", os.urandom({SAVE_BYTES}))
+    Path(out, f"step-{{step - 1}}.pt").unlink(missing_ok=True)
+    with Client(node) as client:
+        if name != "own":
+            assert client.ask("snapshot", name=name, timeout_seconds=120)["durable"]
+time.sleep(900 * (name == "own"))
+"""
+
+
+def train(machine, name, saves):
+    return machine.start(name, [sys.executable, "-c", TRAINER, name, machine.outputs, saves])
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("setup", "later"),
+    [("home", 6), *(pytest.param(each, 50, marks=soak) for each in ("home", "cluster", "bucket", "directory"))],
+)
+def test_the_save_before_a_divergence_is_restored(setup, later, tmp_path, request):
+    env = {}
+    to = ("--to", str(tmp_path / "volume")) if setup == "directory" else ()
+    if setup == "bucket":
+        store = request.getfixturevalue("store")
+        env = store.env
+        to = ("--to", f"{store.new_bucket()}/runs")
+    with (
+        running({"home": {}, "gpu": {}} if setup == "cluster" else {"home": {}}) as fleet,
+        Machine(tmp_path / "home", {**env, "SPORE_DIR": str(fleet.nodes["home"].folder)}) as home,
+    ):
+        train(home, "own", 1)
+        home.until(lambda: any(row["step"] for row in fleet.ask("home", "runs")), "home trains")
+        with Machine(tmp_path / "gpu", env) as gpu:
+            gpu.to = to
+            if setup == "home":
+                gpu.join(fleet.spore("home", "token", "--guest", "--write", "run/*").stdout.split()[-1], "gpu")
+            elif setup == "cluster":
+                gpu.env["SPORE_DIR"] = str(fleet.nodes["gpu"].folder)
+            assert train(gpu, "run", GOOD + later).wait() == 0, gpu.said()
+        if setup == "cluster":
+            fleet.kill("gpu")
+        with Machine(tmp_path / "shell", home.env) as shell:
+            assert shell.spore("restore", "run", "--list", "--all", "--json", *to) == 0
+            rows, _ = json.JSONDecoder().raw_decode(shell.said(), shell.said().index("[\n"))
+            good = next(row["snapshot"] for row in rows if row["step"] == GOOD and row["available"])
+            assert shell.spore("restore", "run", tmp_path / "look", "--snapshot", good, *to) == 0, shell.said()
+        with zipfile.ZipFile(tmp_path / f"look/step-{GOOD}.pt") as file:
+            assert file.read("loss") == b"0.5"
+        assert home.process.poll() is None
+
+
+@soak
+@pytest.mark.root
+@pytest.mark.parametrize(("is_hidden", "has_trainer"), [(False, True), (True, True), (True, False)])
+def test_a_small_volume_takes_every_save(is_hidden, has_trainer, tmp_path):
+    volume = tmp_path / "volume"
+    volume.mkdir()
+    with ExitStack() as stack:
+        if is_hidden:
+            stack.enter_context(network_volume(volume, 11 * SAVE_BYTES))
+        else:
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={11 * SAVE_BYTES}", "none", volume], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", volume], check=True)
+        gpu = stack.enter_context(Machine(tmp_path / "gpu"))
+        gpu.to = ("--to", str(volume / "store"))
+        if has_trainer:
+            gpu.outputs = volume / "outputs"
+        assert train(gpu, "run", 16).wait() == 0, gpu.said()
+
+
+@soak
+def test_the_next_run_takes_over_the_trash_of_a_stopped_one(tmp_path):
+    with Machine(tmp_path / "gpu") as gpu:
+        gpu.to = ("--to", str(tmp_path / "volume"))
+        assert train(gpu, "first", 6).wait() == 0, gpu.said()
+        entries = {path.name for path in gpu.node_of("first").glob("**/trash/*")}
+        gpu.outputs = gpu.outputs.with_name("second")
+        assert train(gpu, "second", 1).wait() == 0, gpu.said()
+        assert entries
+        assert entries <= {path.name for path in gpu.node_of("second").glob("**/trash/*")}
+
+
+@pytest.mark.parametrize("trash_percent", [0, 10])
+def test_a_repeated_restore_sets_aside_a_checkpoint_that_the_store_lacks(trash_percent, tmp_path):
+    top = tmp_path / "outputs"
+    look = tmp_path / "look"
+    top.mkdir()
+    with running({"a": {}, "b": {}}, min_copies=1, trash_percent=trash_percent) as fleet:
+        fleet.ask("a", "watch", path=str(top), name="run", keep_last=1)
+        for step in (1, 2):
+            shutil.rmtree(top / "checkpoint-1", ignore_errors=True)
+            save_checkpoint(top, step, 100_000 + step)
+            fleet.ask("a", "snapshot", name="run", timeout_seconds=120)
+            Machine.until(lambda: len(fleet.ask("b", "snapshots", name="run")) == 1, "the earlier save is retired")
+            if trash_percent and step == 2:
+                Machine.until(
+                    lambda: any(
+                        r["step"] and r["available"] for r in fleet.ask("b", "retired", name="run")["snapshots"]
+                    ),
+                    "the trash has it",
+                )
+            fleet.spore("b", "restore", "run", str(look))
+    assert [path.name for path in look.glob("checkpoint-*")] == ["checkpoint-2"]
+    aside = {path.name for path in look.glob(".spore-aside/*/checkpoint-1/*")}
+    assert aside == {path.name for path in top.glob("checkpoint-2/*") if not trash_percent}
