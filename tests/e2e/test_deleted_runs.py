@@ -84,4 +84,6 @@ def test_a_deleted_directory_without_copies_is_not_at_risk(tmp_path: Path) -> No
         fleet.spore("a", "unwatch", "notes", check=False)
         remove(fleet, "a")
         assert fleet.ask("a", "risk") == fleet.ask("a", "risk", cluster=True) == []
+        assert "notes.txt" in fleet.ask("a", "safe", deadline_seconds=5)["why"]  # it is the only copy now
+        fleet.spore("a", "unwatch", "--forget", str(tmp_path / "notes"))
         assert fleet.ask("a", "safe", deadline_seconds=5)["safe"]

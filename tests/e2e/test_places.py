@@ -252,3 +252,19 @@ def test_runs_with_to_are_found_without_a_node_and_in_another_data_directory(tmp
         machine.protect("--ignore", volume)
         machine.must("restore", "solo", tmp_path / "back", "--to", volume)
     assert (tmp_path / "back/export").read_bytes() == b"2"
+
+
+@pytest.mark.soak
+def test_a_guests_inputs_and_interrupted_save_are_safe_until_something_is_added(fleet, tmp_path):
+    write(tmp_path / "code/train.py", b"pass")
+    fleet.spore("home", "watch", str(tmp_path / "code"))
+    scope = {"guest": True, "read": ["code"], "write": ["reader/*"]}
+    token = fleet.ask("home", "token", ttl_seconds=3600, uses=1, **scope)["token"]
+    tear = 'mkdir "$0/checkpoint-5"; echo half > "$0/checkpoint-5/model.safetensors"; exit 3'
+    with Shell(tmp_path / "disk").join(token, "reader") as machine:
+        project = machine.outputs.parent
+        assert machine.run("reader", ["sh", "-c", tear, machine.outputs], "--input", f"code={project}") == 3
+        assert machine.ask("--deadline", 20) == (True, [])
+        write(project / "plots/loss.png", b"1")
+        assert not machine.ask()[0]
+        machine.protect()

@@ -119,6 +119,9 @@ def test_a_job_sends_a_lost_share_again_before_it_exits(fleet, tmp_path):
         for machine in hosts:
             (machine.outputs.parent / "end").touch()
         assert [machine.wait() for machine in hosts] == [0, 0]
+        assert [machine.spore("safe") for machine in hosts] == [0, 0]
+        write(second.outputs / layout.name / "export", b"later")
+        assert second.spore("safe") == 1
     assert {path.read_bytes() for path in saves_in(fleet.nodes["home"].root)} == set(contents)
 
 

@@ -63,6 +63,7 @@ class FileCheck:
         self._surveyed: list[Group] = []  # files that will not become artifacts
         self.outside: list[Group] = []  # unprotected files outside the root and the watched directories
         self.stored: list[StoredDirectory] = []  # the snapshots that have the other files there
+        self.volumes: dict[str, Reason] = {}  # by URL: why a backup directory may not have uploaded its files
         self.commands: dict[str, str] = {}  # by pending path: the command that protects it
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # the recorded contents of local files; may be stored only remotely

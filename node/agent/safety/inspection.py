@@ -58,7 +58,7 @@ class Inspection:
         files = self.files
         groups = [FileGroup(group.folder, group.example, group.files, group.why.code) for group in files.groups]
         trouble = self._agent.store_trouble() or self._store_trouble
-        report = FileReport(files.complete, files.pending, groups, files.awaits_verifier)
+        report = FileReport(files.complete, files.pending | files.volumes, groups, files.awaits_verifier)
         return decide(replace(self.evidence, files=report, store_trouble=trouble, ignore=self._ignore, **more))
 
     async def run(self, until: float, elsewhere: Sequence[str] | None = None, destinations: bool = False) -> None:
@@ -83,6 +83,8 @@ class Inspection:
 
         A disk that is not healthy ends the check, which leaves the node unsafe.
         """
+        volumes = [each.url for each in self._agent.external.buckets.each if each.url.startswith("file:")]
+        self.files.volumes = dict.fromkeys(volumes, STORE_UNCHECKED)
         if is_alone:
             await in_thread(self._note_other_nodes)
         self.files.recount(until)
@@ -92,6 +94,10 @@ class Inspection:
             await self.verify(until)
             seconds = _step_seconds(until)
             await asyncio.gather(self.files.survey(seconds), self.audit(time.monotonic() + seconds))
+        for url in volumes:  # after the audit, which may write to them
+            from node.agent.safety.volumes import check_volume
+
+            await check_volume(self.files, url, until)
 
     async def ingest(self, until: float, *, unfinished: bool = True) -> bool:
         """Check the disk, then hash and record newly written files. Returns whether the disk is healthy.

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.safety.advice import watch_command
 from node.agent.safety.nodes import outermost
+from node.agent.safety.shares import not_in_shares
 from node.agent.verifier.directory import Comparison
 from node.ingest.unprotected import Group
 from node.mirror.endpoint.destination import beside
@@ -158,6 +159,8 @@ class Places:
         hashed = self._agent.watches.hashed[top]
         terms = (top, listing, taken_ns, snapshot.restored_ns, others, hashed, nullcontext, self._until)
         differing = Comparison(*terms).differences()
+        if snapshot.registration.job is not None:
+            differing = not_in_shares(self._agent, Comparison(*terms), differing, snapshot.registration.job_ns)
         # The copy of a database has its commits, but need not have its bytes.
         stored_ns = max(taken_ns, snapshot.restored_ns)
         older = {path: written for path, written in differing.items() if _status(prefix + path)[1] <= stored_ns}
