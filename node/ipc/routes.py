@@ -377,6 +377,8 @@ ROUTES: Mapping[str, Route] = {
         {
             "path": _TEXT,  # absolute, without symlinks
             "forget": _FLAG,  # stop walking it instead
+            "name": _WORD,  # the watch from which some paths were just restored into it
+            "snapshot": _WORD,  # and their snapshot
         },
         takes_user=True,
     ),

@@ -403,6 +403,8 @@ class _Job:
         self._publish(staged, source, listing, plan, aside)
         if not source.missing:
             shutil.rmtree(staged)
+        with suppress(AgentResponseError):  # an older agent, or a directory that it cannot read
+            self._ask("place", path=self.root, snapshot=row["snapshot"])
         row = row | {"files": listing.files, "bytes": listing.size}
         if not only.has(row["checkpoint"]):
             row |= {"checkpoint": "", "step": None}

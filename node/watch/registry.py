@@ -20,6 +20,10 @@ from storage.errors import storage_errors
 FILE_NAME = "watches.json"
 INACTIVE_MAX = 256  # the oldest is forgotten; watching it again then needs `spore restore` first
 
+# The directories that `spore safe` walks; None marks a forgotten one. Each has the names of its streams. After a
+# restore of only some paths, which has no registration, a name has the snapshot and the time of that restore.
+Places = dict[str, dict[str, tuple[str, int]] | None]
+
 
 class RegistryError(SporeError):
     code = Code.DATA_DAMAGED
@@ -59,8 +63,7 @@ class Registry:
         self._saving = asyncio.Lock()
         self.file = context.directory / FILE_NAME
         self.registrations: list[Registration] = []
-        # The directories that `spore safe` walks, each with its latest name, if any. None marks a forgotten one.
-        self.places: dict[str, str | None] = {}
+        self.places: Places = {}
         self.damage = NO_REASON  # why the file could not be read; the node is then not safe
 
     async def load(self) -> None:
@@ -90,7 +93,12 @@ class Registry:
         """Add a registration as the latest one. If it is already there, it moves to that position."""
         self.remove(registration)
         self.registrations.append(registration)
-        self.places[registration.path] = registration.name
+        self.add_place(registration.path, registration.name)
+
+    def add_place(self, path: str, name: str, snapshot: str = "", restored_ns: int = 0) -> None:
+        streams = self.places[path] = self.places.get(path) or {}
+        if name:
+            streams[name] = (snapshot, restored_ns)
 
     def remove(self, registration: Registration) -> None:
         self.registrations = [each for each in self.registrations if each is not registration]
@@ -103,11 +111,15 @@ class Registry:
         self.add(registration)
 
     def registrations_of(self, places: Iterable[str]) -> list[Registration]:
-        """Return the registrations of some places, latest first. Of an old place, only the name is left."""
+        """Return the registrations of some places, latest first. Those that the file lacks are made up."""
         wanted = set(places)
         known = [each for each in reversed(self.registrations) if each.path in wanted]
-        wanted -= {each.path for each in known}
-        return known + [Registration(name, path) for path in wanted if (name := self.places[path])]
+        registered = {(each.path, each.name) for each in known}
+        for path in wanted:
+            for name, (snapshot, restored_ns) in (self.places[path] or {}).items():
+                if snapshot or (path, name) not in registered:
+                    known.append(Registration(name, path, parent=snapshot, restored_ns=restored_ns))
+        return known
 
     def latest_by_path(self, name: str) -> dict[str, Registration]:
         """Return the latest registration of each directory that has had a name."""
@@ -119,7 +131,7 @@ def read_registrations(file: Path) -> list[Registration]:
     return _read(file)[0]
 
 
-def _read(file: Path) -> tuple[list[Registration], dict[str, str | None]]:
+def _read(file: Path) -> tuple[list[Registration], Places]:
     known_fields = {each.name for each in fields(Registration)}
     try:
         registrations = []
@@ -127,7 +139,7 @@ def _read(file: Path) -> tuple[list[Registration], dict[str, str | None]]:
         for row in content["watches"]:
             values = {key: row[key] for key in row.keys() & known_fields}
             registrations.append(Registration(**values))
-        return registrations, {each.path: each.name for each in registrations} | content.get("places", {})
+        return registrations, {each.path: {} for each in registrations} | content.get("places", {})
     except FileNotFoundError:
         return [], {}
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:

@@ -404,11 +404,15 @@ class Watches:
         """Return the Unix time at which a write to a watched directory was last seen."""
         return max((watch.written_at for watch in self.active.values()), default=0.0)
 
-    async def set_place(self, path: str, user: int, is_checked: bool) -> None:
+    async def set_place(self, path: str, user: int, forget: bool, name: str, snapshot: str) -> None:
         """Add a directory to those that `spore safe` walks, or forget it. Raises ApiError and StoreError."""
-        if user or not path.startswith("/") or "\0" in path:  # the agent's user may also name a missing or hung one
+        is_valid = path.startswith("/") and "\0" not in path
+        if user or name or not is_valid:  # the agent's user may also name a directory that is missing or hangs
             path = await asyncio.to_thread(self._checked_directory, path, user)
-        self.registry.places[path] = "" if is_checked else None
+        if forget:
+            self.registry.places[path] = None
+        else:
+            self.registry.add_place(path, short_name(name), snapshot, time.time_ns())
         await self.registry.save()
 
     def stored(self) -> list[StoredDirectory]:

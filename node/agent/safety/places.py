@@ -68,7 +68,7 @@ class Places:
         self._watched = agent.watches.directories()
         self._verified = {*self._watched, *elsewhere}
         registry = agent.watches.registry
-        self._forgotten = {path for path, name in registry.places.items() if name is None}
+        self._forgotten = {path for path, streams in registry.places.items() if streams is None}
         self._unwatched = sorted(registry.places.keys() - self._forgotten - self._verified, reverse=True)
         self._snapshots: defaultdict[str, list[_Snapshot]] = defaultdict(list)
         self._names: dict[str, str] = {}  # by directory: the stream that a watch of it would continue

@@ -16,6 +16,7 @@ from node.agent.verifier import root
 from node.watch.threads import in_thread
 from protocol.fleet import FILE_KIND, WATCH_KIND
 from protocol.names import folder_name
+from storage.portable.walk import ignore_error, walk
 
 if TYPE_CHECKING:
     from node.ipc.json_types.artifacts import UnknownContent
@@ -43,9 +44,10 @@ def _unadopted(context: AgentContext) -> dict[str, UnknownContent]:
     for path in root.unknown_content(context):
         full = context.store.root / path
         with suppress(FileNotFoundError):
-            statuses = [each.lstat() for each in (full, *full.rglob("*")) if not each.is_dir()]
+            files = [full / below for below, entry in walk(full, ignore_error) if not entry.is_dir()]
+            statuses = [file.lstat() for file in files or [full]]
             stats = sorted((status.st_size, status.st_mtime_ns, status.st_ino) for status in statuses)
             name = f"{kind}/{name_for(context, kind, path, str(stats))}"
-            if statuses and not (versions(name) or versions(folder_name(name))):
+            if not (versions(name) or versions(folder_name(name))):
                 found[path] = {"path": path, "size": sum(status.st_size for status in statuses), "name": name}
     return found

@@ -194,9 +194,9 @@ class SafetyHandler:
             response["buckets"] = True
         return {**response, "outside": backups} if backups else response
 
-    async def place(self, path: str, forget: bool, user: int) -> Empty:
+    async def place(self, path: str, forget: bool, name: str, snapshot: str, user: int) -> Empty:
         try:
-            await self.agent.watches.set_place(path, user, is_checked=not forget)
+            await self.agent.watches.set_place(path, user, forget, name, snapshot)
         except StoreError as error:
             raise ApiError(reason_of(error)) from error
         return {}
