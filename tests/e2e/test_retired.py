@@ -182,7 +182,7 @@ def test_a_bucket_keeps_retired_saves_and_the_run_goes_back_to_one(store: Store,
         run.save(*range(1, 12))
         run.end()
         rows = json.loads(run.restore("--list", "--all", "--json"))
-        ids = {row["step"]: row["snapshot"] for row in rows if row["rule"] == "retired"}
+        ids = {row["step"]: row["snapshot"] for row in rows if row["rule"] == "retired" and row["step"]}
         steps = ids.keys() - {row["step"] for row in rows if row["rule"] != "retired"}
         assert rows[0]["step"] == 11
         assert {row["step"] for row in rows} >= {*range(1, 12)}
