@@ -186,7 +186,8 @@ def test_restored_files_from_a_faster_clock_are_not_shared_again(fleet: LocalFle
     fleet.until(lambda: time.clock_gettime_ns(CLOCK_REALTIME_COARSE) > changed_ns, "a tick", GENEROUS_SECONDS)
     fleet.ask("a", "watch", path=str(tmp_path), name="slow", job=job(0), series="slow")
     write(tmp_path / "step-1/model-rank0.bin", b"new")
-    fleet.ask("a", "snapshot", name=str(tmp_path), ended=True, timeout_seconds=GENEROUS_SECONDS)
+    taken = fleet.ask("a", "snapshot", name=str(tmp_path), ended=True, timeout_seconds=GENEROUS_SECONDS)
+    assert taken["files"] == 1  # no share has the old file, so the flush stores it as ~incomplete
     fleet.ask("a", "unwatch", name=str(tmp_path))
     assert [(row["files"], row["size"]) for row in fleet.ask("a", "saves", name="watch/slow/")] == [(1, 3)]
 

@@ -43,6 +43,7 @@ ALLOWED = {
         storage/blobstore/blobstore.py:1 node/agent/effects.py:2 node/agent/leftovers.py:2 node/api/handlers/put.py:1
         node/streams/writer.py:1
     """,
+    "remove the probe of a mount": "node/objectstore/volumes.py:1",
     "define the removing functions": "storage/archive/tree.py:1 storage/blobstore/safe_paths.py:2 storage/files.py:1",
     "remove a second name or an assembled copy of stored content": """
         storage/blobstore/copied.py:2 storage/blobstore/replica_links.py:2 storage/blobstore/inventory.py:2
