@@ -82,7 +82,7 @@ def test_a_run_has_one_writer_moves_between_machines_and_finishes_once(set_up: S
         assert second.run("moving", ["false"], "--again") == 1
         unmarked = "cd $0; mkdir checkpoint-998; echo >checkpoint-998/config.json; printf PK >last.safetensors"
         assert second.run("moving", ["sh", "-c", unmarked, second.outputs], "--again") == 0, second.said()
-        assert "left out" not in second.said().rpartition("is restored to")[2]
+        assert "was not completed" not in second.said().rpartition("is restored to")[2]
         assert second.run("moving", ["no-such-program"]) == 127
         assert second.run("../moving", ["true"]) == 2
 
