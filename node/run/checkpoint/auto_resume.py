@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
-from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, DECLINED, RESUMING
+from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, DECLINED, EDITED, EXPECTED, RESUMING
 
 SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
 INJECTED = str(Path(__file__).resolve().with_name("injected"))
@@ -29,7 +30,20 @@ def environment(env: Mapping[str, str], run: str) -> dict[str, str]:
 
 def has_declined(command_files: Path | None) -> bool:
     """Whether a training call of the command has started over, and spore has told the user why."""
+    return command_files is not None and any((command_files / name).exists() for name in (DECLINED, EXPECTED))
+
+
+def has_lost_progress(command_files: Path | None) -> bool:
+    """Whether such a call repeats the run's earlier work, unlike the script's next model or a start with `--again`."""
     return command_files is not None and (command_files / DECLINED).exists()
+
+
+def edited_files(command_files: Path | None) -> list[str]:
+    """Name the source files that were edited since the checkpoints which spore has passed to the command."""
+    if command_files is not None:
+        with suppress(OSError):
+            return sorted(set((command_files / EDITED).read_text(errors="replace").splitlines()))
+    return []
 
 
 def is_resuming(command_files: Path | None) -> bool:

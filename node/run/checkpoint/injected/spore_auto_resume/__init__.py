@@ -4,6 +4,7 @@ This module loads at the start of every Python process of the command, so it imp
 
     attempt                 the run's directories, and messages to the user
     description             describes a training call, with `identity` (its place in the script), `weights` and `data`
+    sources                 finds the user's source files that were edited since a checkpoint
     labels                  reads that description from checkpoints, and `records` from the files of 0.4.0
     claims                  lists the calls of this attempt
     choice                  decides whether a checkpoint is a call's own
@@ -33,6 +34,8 @@ AGAIN_VARIABLE = "SPORE_AGAIN"  # "1" under `spore run --again`
 REQUIRED_VARIABLE = "SPORE_REQUIRE_RESUME"  # "1" under `spore run --require-resume`
 ANYWAY_VARIABLE = "SPORE_RESUME_ANYWAY"  # the real path that `spore run --resume-anyway` names
 DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has said why a training call starts over
+EXPECTED = "expected"  # instead, if that start loses nothing, as for the script's next model
+EDITED = "edited"  # beside $SPORE_CHECKPOINTS_FILE; lists the edited source files of the calls that spore resumed
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
 
 # A library's module, and the module of this package that patches it.
@@ -50,6 +53,7 @@ def install() -> None:
     """Under `spore run`, add the import hook that patches a training library when the script imports it."""
     if ATTEMPT_VARIABLE in os.environ:
         sys.meta_path.insert(0, _Finder())
+        import_module(f"{__name__}.sources").record()
 
 
 class _Finder:

@@ -1,10 +1,11 @@
-"""Decides whether a checkpoint is certainly a training call's own. It performs no I/O."""
+"""Decides whether a checkpoint is certainly a training call's own."""
 
 from __future__ import annotations
 
 import os
 from typing import NamedTuple
 
+from . import sources
 from .description import LIMIT, NUMBER, differences, essential_differences
 from .labels import Checkpoint, Label
 
@@ -56,8 +57,10 @@ def _doubts(saved: Label, call: Label, limit: Limit, matching: list[Label]) -> l
 
     A changed detail takes effect only if steps remain. Among siblings, the details are all that tells them apart.
     """
-    changes = differences(saved.details, call.details)
-    if any(each.has_twin and each.details == call.details for each in (call, *matching)):
+    if limit.is_reached(saved) and (edited := sources.edited(saved.sources)):
+        return [f"{name} was edited after the training had finished" for name in edited]
+    changes = differences(saved.details, call.details | call.old_details)
+    if any(each.has_twin and not differences(each.details, call.details) for each in (call, *matching)):
         return ["the command makes several calls that spore cannot tell apart; give each its own directory"]
     has_siblings = any(each.has_sibling for each in (call, *matching))
     changed = {name for name, value in call.details.items() if saved.details.get(name, value) != value}

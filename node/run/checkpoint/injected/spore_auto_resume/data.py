@@ -21,7 +21,8 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 from .attempt import run_directories
-from .identity import is_incidental, is_limit, is_users, portable
+from .identity import is_incidental, is_limit, portable
+from .sources import is_users
 
 # Together these limits keep a digest within a few seconds. Beyond half of VALUES_MAX, all samples are small.
 VALUES_MAX = 1_000_000

@@ -12,7 +12,7 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-from . import data, identity, weights
+from . import data, identity, sources, weights
 from .attempt import run_name, say
 from .identity import digest, is_incidental, is_limit, portable
 from .labels import Label
@@ -35,9 +35,12 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
         )
     weights.split_seeds.clear()
     frames = list(identity.callers())
+    for frame in frames:  # a launcher or a profiler runs a script without importing it
+        sources.note(frame.f_code.co_filename)
     tensors = {_WRAPPER.sub("", name): each for name, each in model.named_parameters()}
     modules = [each for each in model.modules() if type(each).__name__ != "OptimizedModule"]
     functions = [each for each in modules if re.match(r"torch\.nn\.modules\.(activ|drop|loss)", type(each).__module__)]
+    classes = set(map(type, (*modules, *helpers)))
     directory, numberless_directory = identity.output_names(output)
     essentials = {
         "the run's name": run_name(),
@@ -55,12 +58,14 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
         "the line that makes the call": identity.lines(frames),
         "the command line": _command_line(),
         "an attribute of the model": [settings(scalars(each)) for each in modules],
-        "the training code": sorted(set(map(_source, set(map(type, (*modules, *helpers)))))),
+        "the choice of classes": sorted(each.__name__ for each in filter(is_users_class, classes)),
+        "the code after -c": getattr(sys, "orig_argv", sys.argv)[-len(sys.argv) :][:1] if "-c" in sys.argv[:1] else [],
     }
     return Label(
         essentials={name: f"#{digest(value)}" for name, value in essentials.items()},
         weights=initial_weights(model),
         details={name: f"#{digest(value)}" for name, value in details.items()},
+        old_details={"the training code": f"#{digest(sorted(set(map(_source, classes))))}"},
     )
 
 
@@ -133,11 +138,11 @@ def _command_line() -> list[str]:
 
 def is_users_class(kind: type) -> bool:
     """Whether a class is neither installed nor part of Python."""
-    return identity.is_users(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
+    return sources.is_users(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
 
 
 def _source(kind: type) -> str:
-    """Return the source code of a class of the user's."""
+    """Return the source code of a class of the user's, which is all that a label of 0.5.0 knows of the code."""
     with suppress(Exception):
         if is_users_class(kind):
             return inspect.getsource(kind)

@@ -21,7 +21,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
-from . import data, description, identity, workers
+from . import data, description, identity, sources, workers
 from .attempt import say, warn_unsupported
 from .choice import Limit
 from .labels import KEY, Label
@@ -272,7 +272,7 @@ class _Callback:
             state["loss"] = self._earlier_loss + trainer._total_loss_scalar + float(self._unlogged_loss)
         has_stopped = bool(trainer.control.should_training_stop) and self._stoppers.have_lost_patience()
         label = replace(self.resumption.label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
-        trainer.state.stateful_callbacks[KEY] = asdict(label)
+        trainer.state.stateful_callbacks[KEY] = asdict(replace(label, sources=sources.loaded()))
         return original(*positional, **named)
 
     def with_whole_loss(self, output: Any) -> Any:

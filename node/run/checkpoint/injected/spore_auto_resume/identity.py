@@ -17,6 +17,7 @@ from types import FrameType
 from typing import Any
 
 from .attempt import run_directories, run_directory_of, run_name
+from .sources import is_users
 
 # The bounds of a setting. A larger value is data and not configuration.
 DEPTH_MAX = 4
@@ -126,11 +127,6 @@ def callers() -> Iterator[FrameType]:
         if os.path.dirname(frame.f_code.co_filename) != os.path.dirname(__file__):
             yield frame
         frame = frame.f_back
-
-
-def is_users(file: str) -> bool:
-    """Whether a source file is neither installed nor part of Python. Those may differ between machines."""
-    return not (file.startswith(("<", os.path.dirname(os.__file__))) or "-packages/" in file)
 
 
 def _source_line(frame: FrameType) -> tuple[str, int]:

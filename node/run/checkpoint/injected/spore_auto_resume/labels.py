@@ -37,6 +37,8 @@ class Label:
     essentials: dict[str, str] = field(default_factory=dict)  # must be equal in a call that resumes
     weights: list[str] = field(default_factory=list)  # with which the call began
     details: dict[str, str] = field(default_factory=dict)  # may change, if the change can still take effect
+    sources: dict[str, int | None] = field(default_factory=dict)  # the checksums of the user's files
+    old_details: dict[str, str] = field(default_factory=dict)  # that 0.5.0 compared instead of those
     attempt: str = ""
     serial: int = 0  # is higher for a call that began later
     reruns: int = 0  # how often `--again` had restarted the run

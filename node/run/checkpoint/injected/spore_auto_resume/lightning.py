@@ -18,7 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from . import data, description, identity, replay, weights, workers
+from . import data, description, identity, replay, sources, weights, workers
 from .attempt import say, warn_unsupported
 from .choice import Limit
 from .labels import KEY, Label
@@ -300,7 +300,7 @@ class _Fit:
             checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step
             self._saved_epochs = trainer.fit_loop.epoch_progress.current.processed
-        checkpoint[KEY] = replace(label, step=trainer.global_step).text()
+        checkpoint[KEY] = replace(label, step=trainer.global_step, sources=sources.loaded()).text()
         return checkpoint
 
     def _generators(self) -> dict[tuple[int, int], Any]:

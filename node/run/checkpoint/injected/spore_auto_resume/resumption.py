@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from . import ANYWAY_VARIABLE, DECLINED, REQUIRED_VARIABLE, attempt, claims, labels, records
+from . import ANYWAY_VARIABLE, DECLINED, EDITED, EXPECTED, REQUIRED_VARIABLE, attempt, claims, labels, records, sources
 from .attempt import REMEDY, run_directories, say
 from .choice import Limit, Verdict, choose
 from .description import LIMIT, LOOPS, NUMBER, OUTPUT, TRIAL, differences, essential_differences
@@ -43,6 +43,7 @@ class Resumption:
     checkpoint: Checkpoint | None = None
     own: tuple[Checkpoint, ...] = ()  # all that the call has saved in earlier attempts
     is_declined: bool = False  # there is a checkpoint that the user may have expected it to resume from
+    is_expected: bool = False  # but it is another model's, or `--again` repeats it
 
     def own_path(self, path: str) -> str:
         """Return where a checkpoint of an earlier attempt is now, as the run's directory may have moved."""
@@ -84,7 +85,7 @@ def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumptio
     attempt.report_resuming(resumption is not None and resumption.checkpoint is not None)
     if resumption is not None and resumption.is_declined:
         with suppress(OSError):
-            attempt.attempt_file(DECLINED).touch()
+            attempt.attempt_file(EXPECTED if resumption.is_expected else DECLINED).touch()
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
     return resumption
@@ -109,8 +110,10 @@ def _agree(library: str, resumption: Resumption | None, ranks: Ranks) -> Resumpt
     if ranks.rank == 0:
         say(f"passing {path} (step {label.step}) to the trainer of {library}; --no-auto-resume turns this off")
         settings = {name: value for name, value in label.details.items() if name not in (LIMIT, NUMBER)}
-        if changes := differences(settings, resumption.label.details):
+        if changes := differences(settings, resumption.label.details | resumption.label.old_details):
             say(f"changes that apply only from step {label.step} on: {'; '.join(changes[:REASONS_MAX])}")
+        with suppress(OSError), attempt.attempt_file(EDITED).open("ab") as names:  # `spore run` tells the user
+            names.writelines(os.fsencode(f"{name}\n") for name in sources.edited(label.sources))
     return replace(resumption, checkpoint=Checkpoint(path, label))
 
 
@@ -179,4 +182,5 @@ def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
         option = f"--resume-anyway {shlex.quote(path)}"
         say(f"to resume from it anyway, with its weights and optimizer settings, add {option}")
     # Under `--require-resume`, an expected start stops the run only if the command has loaded nothing before it saves.
-    return Resumption(label, is_declined=not (is_expected and os.environ.get(REQUIRED_VARIABLE) == "1"))
+    is_declined = not (is_expected and os.environ.get(REQUIRED_VARIABLE) == "1")
+    return Resumption(label, is_declined=is_declined, is_expected=is_expected)
