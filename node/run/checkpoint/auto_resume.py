@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+from binascii import crc32
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -18,14 +19,19 @@ def environment(env: Mapping[str, str], run: str) -> dict[str, str]:
     """Return the variables to add to `env`, which is the command's whole environment so far.
 
     They make each Python process of the command import spore's `sitecustomize`, which patches the trainers. The random
-    word lets that code tell this attempt's training calls from those of earlier attempts.
+    word lets that code tell this attempt's training calls from those of earlier attempts. The run's hash seed
+    gives a set of labels or tokens the same order in every attempt.
     """
     if env.get(SWITCH_VARIABLE) == "0":
         return {}
     search_path = [INJECTED]
     if env.get("PYTHONPATH"):  # an empty entry would add the current directory
         search_path.append(env["PYTHONPATH"])
-    return {"PYTHONPATH": os.pathsep.join(search_path), ATTEMPT_VARIABLE: f"{run}/{secrets.token_hex(8)}"}
+    return {
+        "PYTHONPATH": os.pathsep.join(search_path),
+        "PYTHONHASHSEED": env.get("PYTHONHASHSEED") or str(crc32(run.encode())),
+        ATTEMPT_VARIABLE: f"{run}/{secrets.token_hex(8)}",
+    }
 
 
 def has_declined(command_files: Path | None) -> bool:

@@ -19,6 +19,7 @@ from node.run.agent.nodes import TOKEN_VARIABLE
 from node.run.checkpoint import auto_resume
 from node.run.checkpoint.injected.spore_auto_resume import AGAIN_VARIABLE, ANYWAY_VARIABLE, REQUIRED_VARIABLE, labels
 from node.run.checkpoint.inventory import Checkpoint
+from node.run.checkpoint.seeds import write_seeds
 from node.run.options import Options
 from storage.portable.attributes import set_mode
 from storage.portable.no_follow import FOLDER_FLAGS
@@ -106,10 +107,11 @@ class CommandFiles:
             shutil.rmtree(self.folder, ignore_errors=True)
         self._lock.close()
 
-    def index_labels(self, options: Options) -> None:
+    def index_labels(self, options: Options, command: Sequence[str]) -> None:
         """Read the restored checkpoints' labels for automatic resume. Call this before the agent observes reads."""
         if self.folder is not None and options.resume.automatic:
-            labels.write_index(options.folders, self.folder)
+            restored = labels.write_index(options.folders, self.folder)
+            write_seeds(restored, command, options.again, self.folder)
 
     def wrap_workers(self) -> bool:
         """Make torchrun start its workers through a script that adds the current checkpoint. Returns if it will."""

@@ -62,7 +62,7 @@ class Execution:
             command = list(options.command)  # the wrapper adds the arguments
         else:
             command = with_arguments(options.command, arguments)
-        observer.files.index_labels(options)
+        observer.files.index_labels(options, command)
         variables = command_environment(options, held.agent.directory, checkpoint, observer.files)
 
         self._report_start(observer)

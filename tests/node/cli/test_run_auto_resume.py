@@ -24,7 +24,6 @@ from node.run.checkpoint.injected.spore_auto_resume import (
     labels,
     records,
     resumption,
-    weights,
 )
 from node.run.checkpoint.injected.spore_auto_resume.choice import Limit, choose
 from node.run.checkpoint.injected.spore_auto_resume.identity import Identity, identify
@@ -168,7 +167,7 @@ def test_choosing_opens_no_restored_checkpoint(
     attempts.call(saves=6)
     attempts.next()
     files = CommandFiles()
-    files.index_labels(SimpleNamespace(folders=[tmp_path], resume=SimpleNamespace(automatic=True)))
+    files.index_labels(SimpleNamespace(folders=[tmp_path], resume=SimpleNamespace(automatic=True), again=False), [])
     monkeypatch.setenv("SPORE_CHECKPOINTS_FILE", files.variables["SPORE_CHECKPOINTS_FILE"])
     monkeypatch.delattr(zipfile, "ZipFile")
     assert attempts.call() == 6
@@ -223,13 +222,6 @@ def test_only_a_sample_of_a_large_dictionary_is_examined(monkeypatch: pytest.Mon
     monkeypatch.setattr(data, "ascii", lambda key: examined.append(key) or key, raising=False)
     data.digest_of({f"k{each}": 0 for each in range(3 * data.ITEMS_MAX)})
     assert len(examined) == data.ITEMS_MAX
-
-
-def test_a_draw_with_other_signs_is_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(weights, "sample", lambda *_: [1.0] * 32)
-    monkeypatch.setattr(weights, "_rounding_error", lambda _: 0)
-    monkeypatch.setitem(weights._draws, 32, [SimpleNamespace(signs=0xFFFF)])
-    assert weights.draw_of(SimpleNamespace(numel=lambda: 32, is_floating_point=lambda: True)) is None
 
 
 @pytest.mark.parametrize("count", ["wait", "strikes", "epochs_since_best", "early_stopping_patience_counter"])

@@ -10,6 +10,8 @@ This module loads at the start of every Python process of the command, so it imp
     choice                  decides whether a checkpoint is a call's own
     ranks                   lets the processes of a distributed job decide together
     resumption              begins and ends a call, whatever the library
+    check, rejections       compare the loaded model with the saved one, and remember a failure
+    randomness, seeds       repeat the initial state of the global generators in a resumed process
     stoppers, replay        restore state that the libraries do not
     workers                 keeps a data loader alive for the save after SIGTERM
     huggingface, lightning  patch one library each
@@ -37,10 +39,13 @@ DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has said why
 EXPECTED = "expected"  # instead, if that start loses nothing, as for the script's next model
 EDITED = "edited"  # beside $SPORE_CHECKPOINTS_FILE; lists the edited source files of the calls that spore resumed
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
+SEEDS = "seeds"  # beside $SPORE_CHECKPOINTS_FILE; has the seed of each process that has a checkpoint
 
 # A library's module, and the module of this package that patches it.
 PATCHES = {
-    "torch": "weights",
+    "random": "randomness",
+    "numpy.random": "randomness",
+    "torch": "randomness",
     "torch.utils.data._utils.signal_handling": "workers",
     "transformers.trainer": "huggingface",
     "lightning.pytorch.trainer.trainer": "lightning",
@@ -54,6 +59,8 @@ def install() -> None:
     if ATTEMPT_VARIABLE in os.environ:
         sys.meta_path.insert(0, _Finder())
         import_module(f"{__name__}.sources").record()
+        if "random" in sys.modules:  # a .pth file has imported it
+            import_module(f"{__name__}.randomness").patch(sys.modules["random"])
 
 
 class _Finder:

@@ -13,31 +13,23 @@ from functools import partial
 from typing import Any
 
 from . import data, identity, sources, weights
-from .attempt import run_name, say
+from .attempt import run_name
 from .identity import digest, is_incidental, is_limit, portable
 from .labels import Label
 
-WEIGHT_VALUES = 1024  # that are hashed of each tensor; training changes nearly all of them
 LIMIT = "the number of steps or epochs"
 LOOPS = "a variable of the loops around the call"
 TRIAL = "the Optuna trial"
 OUTPUT = "the output directory"
 NUMBER = "the output directory's number"
 
-_WRAPPER = re.compile(r"_orig_mod\.|_(fsdp|checkpoint)_wrapped_module\.")
-
 
 def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
     """Describe the call that is on the stack, which trains a torch module with the code of `helpers`."""
-    if max(weights.split_seeds, default=0) >= weights.CHOSEN_SEED_MAX:
-        say(
-            "warning: random_split has no seed, so a training on its result cannot resume; call torch.manual_seed first"
-        )
-    weights.split_seeds.clear()
     frames = list(identity.callers())
     for frame in frames:  # a launcher or a profiler runs a script without importing it
         sources.note(frame.f_code.co_filename)
-    tensors = {_WRAPPER.sub("", name): each for name, each in model.named_parameters()}
+    tensors = {weights.WRAPPER.sub("", name): each for name, each in model.named_parameters()}
     modules = [each for each in model.modules() if type(each).__name__ != "OptimizedModule"]
     functions = [each for each in modules if re.match(r"torch\.nn\.modules\.(activ|drop|loss)", type(each).__module__)]
     classes = set(map(type, (*modules, *helpers)))
@@ -63,7 +55,7 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
     }
     return Label(
         essentials={name: f"#{digest(value)}" for name, value in essentials.items()},
-        weights=initial_weights(model),
+        weights=weights.initial(model),
         details={name: f"#{digest(value)}" for name, value in details.items()},
         old_details={"the training code": f"#{digest(sorted(set(map(_source, classes))))}"},
     )
@@ -79,39 +71,6 @@ def _constructor_arguments(module: Any) -> dict[str, str]:
     code = getattr(type(module).__init__, "__code__", None)
     given = {name: value for name, value in scalars(module).items() if name in getattr(code, "co_varnames", ())}
     return settings({name: value for name, value in given.items() if isinstance(value, float) or "head" in name})
-
-
-def initial_weights(model: Any) -> list[str]:
-    """Describe the parameters, and the buffers that a checkpoint would override, such as the weights of classes.
-
-    The norms in torch/nn/utils/parametrizations.py compute some tensors from a weight, which then stands for them.
-    """
-    parameters = dict(model.named_parameters())
-    tensors = []
-    for name, tensor in parameters.items():
-        source = parameters.get(name.replace(".original0", ".original1").replace("weight_g", "weight_v"), tensor)
-        is_derived = source is not tensor and weights.draw_of(source) and tensor.norm().isclose(source.norm(), 0.01)
-        tensors.append(source if is_derived else tensor)
-    for module in model.modules():
-        omitted = ("_u", "_v") if type(module).__name__ == "_SpectralNorm" else module._non_persistent_buffers_set
-        tensors += [each for name, each in module.named_buffers(recurse=False) if name not in omitted]
-    return list(map(_describe_tensor, tensors))
-
-
-def _describe_tensor(tensor: Any) -> str:
-    """Return "VALUES/DISTRIBUTION/SEED". The last two are empty unless the tensor is randomly initialized."""
-    rounded = [f"{each:.4g}" for each in weights.sample(tensor, WEIGHT_VALUES if tensor.requires_grad else 64)]
-    values = digest([rounded, tensor.requires_grad])[:8]  # another processor may compute other last digits
-    draw = weights.draw_of(tensor)
-    if draw is None:
-        return f"{values}//"
-    return f"{values}/{digest([draw.distribution, tensor.requires_grad])[:4]}/{'' if draw.seed is None else draw.seed}"
-
-
-def _is_same_tensor(one: str, other: str) -> bool:
-    """Whether two tensors have the same values, or are drawn from one distribution without different seeds."""
-    values, distributions, seeds = map(set, zip(one.split("/"), other.split("/")))
-    return len(values) == 1 or (len(distributions) == 1 and "" not in distributions and len(seeds - {""}) <= 1)
 
 
 def _trial_parameters(frames: list[Any]) -> object:
@@ -230,6 +189,6 @@ def essential_differences(saved: Label, current: Label) -> list[str]:
     if not saved.essentials:
         return ["an older spore saved it, and its record does not prove that this is the same training"]
     found = differences(saved.essentials, current.essentials)
-    if len(saved.weights) != len(current.weights) or not all(map(_is_same_tensor, saved.weights, current.weights)):
+    if not weights.began_alike(saved.weights, current.weights):
         found.append("the initial weights differ")
     return found

@@ -16,13 +16,15 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from dataclasses import asdict, replace
 from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
-from . import data, description, identity, sources, workers
+from . import data, description, identity, weights, workers
 from .attempt import say, warn_unsupported
+from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
 from .ranks import Ranks, meet
@@ -69,6 +71,9 @@ def patch(module: Any) -> None:
         try:
             with workers.protected(), _intercepted(module, self, callback):
                 return callback.with_whole_loss(original(self, resume_from_checkpoint, trial, *rest, **named))
+        except Exception as error:
+            callback.check.on_error(error, self.state.global_step)
+            raise
         finally:
             self.pop_callback(callback_class)
             callback.restore_signal()
@@ -90,6 +95,7 @@ def _intercepted(module: Any, trainer: Any, callback: _Callback) -> Iterator[Non
     wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
         (trainer, "_run_epoch" if is_version_5 else "get_batch_samples", callback.unless_complete),
         (trainer, "_maybe_log_save_evaluate", callback.log_and_save),
+        (trainer, "_issue_warnings_after_load", callback.load_renamed),
         (trainer, "_save_checkpoint", callback.save),
         (trainer, "_push_from_checkpoint", callback.unless_extra),
         (trainer, "_rotate_checkpoints", callback.rotate),  # version 4
@@ -165,7 +171,7 @@ def _describe_additions(trainer: Any, label: Label) -> None:
     for name in sorted(vars(trainer).keys() - _names_in([import_module(LIBRARY).Trainer])):
         value = vars(trainer)[name]
         if isinstance(value, import_module("torch").nn.Module):
-            label.weights.extend(description.initial_weights(value))
+            label.weights.extend(weights.initial(value))
             value = description.scalars(value)
         if name in own:
             label.details.update(description.settings({name: value}, "the trainer's "))
@@ -207,6 +213,7 @@ class _Callback:
 
     def __init__(self, resumption: Resumption, ranks: Ranks, trainer: Any) -> None:
         self.resumption = resumption
+        self.check = Check(resumption, ranks)
         self._ranks = ranks
         self._trainer = trainer
         self._handles_signal = self._is_signalled = self._script_handles_signal = False
@@ -227,6 +234,22 @@ class _Callback:
         Version 5 runs an epoch in `_run_epoch`. Version 4 stops if `get_batch_samples` returns no batches.
         """
         return ([], None) if self._is_complete() else original(*positional, **named)
+
+    def load_renamed(self, original: Any, result: Any) -> None:
+        """Load the tensors that `save_pretrained` has renamed or split, which the trainer's own resume leaves out.
+
+        Only `from_pretrained` applies the library's mapping (huggingface/transformers#48805), so it loads a copy.
+        """
+        model = getattr(self._trainer.model, "_orig_mod", self._trainer.model)
+        checkpoint = self.resumption.checkpoint if self.check.is_pending else None  # and not the best model
+        if checkpoint and result.missing_keys and result.unexpected_keys and hasattr(model, "from_pretrained"):
+            dtype = max((each.dtype for each in model.parameters()), key=lambda each: each.itemsize)
+            options = {"torch_dtype": dtype, "ignore_mismatched_sizes": True, "output_loading_info": True}
+            copy, report = model.from_pretrained(checkpoint.path, config=deepcopy(model.config), **options)
+            wanted = {name.removeprefix("_orig_mod.") for name in result.missing_keys} - {*report["missing_keys"]}
+            model.load_state_dict({name: each for name, each in copy.state_dict().items() if name in wanted}, False)
+        else:
+            original(result)
 
     def unless_extra(self, original: Any, *positional: Any, **named: Any) -> Any:
         """Leave out an operation that follows a save, if the script has not asked for that save."""
@@ -271,8 +294,9 @@ class _Callback:
         if self._earlier_loss is not None:
             state["loss"] = self._earlier_loss + trainer._total_loss_scalar + float(self._unlogged_loss)
         has_stopped = bool(trainer.control.should_training_stop) and self._stoppers.have_lost_patience()
-        label = replace(self.resumption.label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
-        trainer.state.stateful_callbacks[KEY] = asdict(replace(label, sources=sources.loaded()))
+        label = self.check.label_for_save(trainer.model, [trainer.optimizer])
+        label = replace(label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
+        trainer.state.stateful_callbacks[KEY] = asdict(label)
         return original(*positional, **named)
 
     def with_whole_loss(self, output: Any) -> Any:
@@ -311,7 +335,9 @@ class _Callback:
         self._earlier_loss = self._loaded.state.get("loss") if state.global_step else 0.0
         if self.resumption.checkpoint is not None:
             self._restore(args, state)
+        self.check.note_loaded(self._trainer.model, [self._trainer.optimizer])
         if self._is_complete():
+            self.check.conclude(self._trainer.model, [self._trainer.optimizer], sets_trainable=True)
             control.should_training_stop = True
         self._script_handles_signal = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
         saves = args.save_strategy != "no" and not args.save_only_model
@@ -327,6 +353,13 @@ class _Callback:
     def _must_stop(self, args: Any) -> bool:
         """Whether any rank has got SIGTERM. All ranks must ask together, so that they save at the same step."""
         return self._handles_signal and self._ranks.any(self._is_signalled, args.device)
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._loaded.epoch % 1:  # the script's hooks have run for the second time in this epoch
+            self.check.note_loaded(self._trainer.model, [self._trainer.optimizer])
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.check.conclude(self._trainer.model, [self._trainer.optimizer])
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._has_epoch_ended = False
@@ -352,8 +385,8 @@ class _Callback:
         if self.resumption.checkpoint is not None and self._is_complete():
             self._trainer._load_rng_state(self.resumption.checkpoint.path)  # for the script's next model
         has_ended = state.global_step >= state.max_steps or self._stoppers.have_lost_patience()
-        if self._ranks.rank == 0 and (has_ended or not (self._script_handles_signal or self._is_signalled)):
-            self.resumption.finish(has_ended)
+        if has_ended or not (self._script_handles_signal or self._is_signalled):
+            self.resumption.finish(has_ended, self._ranks)
 
     def restore_signal(self) -> None:
         """Remove the handler, unless the script has replaced it, and deliver a SIGTERM that it has caught."""

@@ -24,7 +24,7 @@ DEPTH_MAX = 4
 ITEMS_MAX = 100
 
 # What a script changes at each start: dates, times, process ids, random ids, and the number of Lightning's logs.
-_VARYING = re.compile(
+VARYING = re.compile(
     r"[0-9]{2,}(?:[-_:T][0-9]{2})+|[0-9]{5,}|(?<![a-z0-9])(?=[a-f]*[0-9])[0-9a-f]{8,}(?![a-z0-9])|(?<=version_)[0-9]+"
 )
 # A number in a directory's name may count the starts, unless a word says that it identifies a model.
@@ -62,7 +62,7 @@ def identify(library: str, model: Any, output: str, settings: Mapping[str, Any])
     numberless_output = _NUMBER.sub(lambda found: found[1] or "#", output)
     fixed = [run_name(), library, type(model).__name__, _parameters(model), numberless_output, loops(frames)]
     command = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
-    changeable = [output, lines(frames), [_simplified(word) for word in command], _simplified(settings)]
+    changeable = [output, lines(frames), [simplified(word) for word in command], simplified(settings)]
     return Identity(digest(fixed), digest(changeable))
 
 
@@ -101,7 +101,7 @@ def portable(text: str) -> str:
     """Remove from a path what differs between attempts and machines: dates, ids, and an absolute path's directory."""
     if "/" not in text:
         return text
-    return _VARYING.sub("#", os.path.basename(text) if text.startswith("/") else text)
+    return VARYING.sub("#", os.path.basename(text) if text.startswith("/") else text)
 
 
 def digest(value: object) -> str:
@@ -153,10 +153,10 @@ def _loop_variables(frame: FrameType) -> list[object]:
             is_loop_head = "LOAD_" not in operation
         elif not operation.startswith(("UNPACK_", "EXTENDED_ARG")):
             is_loop_head = False
-    return [_simplified(frame.f_locals.get(name, frame.f_globals.get(name))) for name in names]
+    return [simplified(frame.f_locals.get(name, frame.f_globals.get(name))) for name in names]
 
 
-def _simplified(value: object, depth: int = 0) -> object:
+def simplified(value: object, depth: int = 0) -> object:
     """Reduce a value to the parts that are the same in every process.
 
     The result goes into a call's identity. An object's address or a date in a path would make each attempt look like a
@@ -169,9 +169,9 @@ def _simplified(value: object, depth: int = 0) -> object:
     if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0:
         return str(value)
     if depth < DEPTH_MAX and isinstance(value, Mapping) and len(value) <= ITEMS_MAX:
-        return sorted(ascii([_simplified(key), _simplified(item, depth + 1)]) for key, item in value.items())
+        return sorted(ascii([simplified(key), simplified(item, depth + 1)]) for key, item in value.items())
     if depth < DEPTH_MAX and isinstance(value, (list, tuple)):
-        return [_simplified(item, depth + 1) for item in value[:ITEMS_MAX]]
+        return [simplified(item, depth + 1) for item in value[:ITEMS_MAX]]
     return type(value).__name__
 
 
@@ -179,4 +179,4 @@ def _without_varying(text: str) -> str:
     """Remove from a path what may differ between attempts: the run's directories, dates, and random ids."""
     for directory in run_directories():
         text = text.replace(str(directory), "")
-    return _VARYING.sub("#", text) if "/" in text else text
+    return VARYING.sub("#", text) if "/" in text else text

@@ -39,6 +39,9 @@ class Label:
     details: dict[str, str] = field(default_factory=dict)  # may change, if the change can still take effect
     sources: dict[str, int | None] = field(default_factory=dict)  # the checksums of the user's files
     old_details: dict[str, str] = field(default_factory=dict)  # that 0.5.0 compared instead of those
+    seeds: dict[str, str] = field(default_factory=dict)  # of each rank's process, by its names
+    command: str = ""  # the digest of the command of `spore run`; empty if the call never resumes
+    tensors: dict[str, str] = field(default_factory=dict)  # as they were in memory at the save
     attempt: str = ""
     serial: int = 0  # is higher for a call that began later
     reruns: int = 0  # how often `--again` had restarted the run
@@ -62,11 +65,17 @@ class Checkpoint(NamedTuple):
     label: Label
 
 
-def write_index(directories: Sequence[Path], folder: Path) -> None:
-    """Store the labels of the restored checkpoints among the attempt's temporary files."""
+def write_index(directories: Sequence[Path], folder: Path) -> list[Label]:
+    """Store the labels of the restored checkpoints among the attempt's temporary files, and return them."""
+    index = {}
     with suppress(OSError):
-        index = {_signature(path): _read(path) for path in _paths(directories) if path.suffix}
+        index = {_signature(path): _read(path) for path in _paths(directories)}
         (folder / INDEX).write_text(json.dumps(index))
+    return list(map(_label, index.values()))
+
+
+def _label(stored: dict[str, Any]) -> Label:
+    return Label(**{each.name: stored[each.name] for each in fields(Label) if each.name in stored})
 
 
 def find() -> list[Checkpoint]:
@@ -74,14 +83,12 @@ def find() -> list[Checkpoint]:
     index = {}
     with suppress(OSError, ValueError):
         index = json.loads(attempt_file(INDEX).read_bytes())
-    names = {each.name for each in fields(Label)}
     found = {}
     for path in _paths(run_directories()):
         with suppress(OSError):
             signature = _signature(path)
-            if stored := index[signature] if signature in index else _read(path):
-                label = Label(**{name: stored[name] for name in names & stored.keys()})
-                found[path.stat().st_mtime_ns, path] = Checkpoint(str(path), label)
+            if stored := index[signature] if path.suffix and signature in index else _read(path):
+                found[path.stat().st_mtime_ns, path] = Checkpoint(str(path), _label(stored))
     return [found[key] for key in sorted(found)]
 
 

@@ -18,8 +18,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from . import data, description, identity, replay, sources, weights, workers
+from . import data, description, identity, replay, weights, workers
 from .attempt import say, warn_unsupported
+from .check import Check
 from .choice import Limit
 from .labels import KEY, Label
 from .ranks import Ranks, meet
@@ -44,6 +45,7 @@ def patch(module: Any) -> None:
         raise RuntimeError("unknown version")
     _route(module._LoggerConnector, "reset_results", _Fit.describe_model)
     _route(module.call, "_call_callback_hooks", _Fit.call_hooks)
+    _route(module.call, "_call_strategy_hook", _Fit.check_model)
     _route(module._CheckpointConnector, "_restore_modules_and_callbacks", _Fit.load)
     _route(module._CheckpointConnector, "restore_callbacks", _Fit.restore_callbacks)
     _route(module._CheckpointConnector, "dump_checkpoint", _Fit.dump)
@@ -59,10 +61,13 @@ def patch(module: Any) -> None:
         is_tuning = any(getattr(each, "_early_exit", False) for each in self.callbacks)  # tuner/tuning.py
         if self.state.fn != "fit" or self.fast_dev_run or is_tuning:
             return original(self, model, ckpt_path, *rest, **named)
-        _fits[id(self)] = _Fit(self, package, ckpt_path or None, bool(named.get("weights_only")))
+        fit = _fits[id(self)] = _Fit(self, package, ckpt_path or None, bool(named.get("weights_only")))
         try:
             with workers.protected():
                 return original(self, model, ckpt_path, *rest, **named)
+        except Exception as error:
+            fit.check.on_error(error, self.global_step)
+            raise
         finally:
             _fits.pop(id(self), None)
 
@@ -163,6 +168,7 @@ class _Fit:
         self._call: Call | Exception | None = None
         self._ranks = Ranks()
         self._resumption = Resumption(Label())
+        self.check = Check(self._resumption, self._ranks)
         self._stoppers = Stoppers([])
         self._metrics: dict[str, float] = {}  # of the checkpoint
         self._to_replay: dict[str, Any] | None = None  # the checkpoint's generators, until training begins
@@ -204,6 +210,15 @@ class _Fit:
             self._stoppers.restore(saved.state.get("stoppers", []))
             replay.complete_epoch(self._trainer, self._metrics, is_scheduler_due=not saved.is_extra)
 
+    def check_model(self, proceed: partial[Any]) -> Any:
+        """Check a loaded model. The strategy's hooks follow the script's. A manual step may itself freeze tensors."""
+        model = self._trainer.lightning_module
+        if self._is_training and proceed.args[1] == "on_train_start":
+            self.check.note_loaded(model, self._trainer.optimizers)
+        elif self._is_training and proceed.args[1] in ("on_train_batch_start", "training_step"):
+            self.check.conclude(model, self._trainer.optimizers, sets_trainable=not model.automatic_optimization)
+        return proceed()
+
     def _begin(self) -> None:
         """Choose and load the checkpoint. An error in the choice is only a warning, as the script must not fail."""
         trainer = self._trainer
@@ -222,6 +237,7 @@ class _Fit:
             del _fits[id(trainer)]
             return
         self._resumption = resumption
+        self.check = Check(resumption, self._ranks)
         if resumption.checkpoint is not None and not trainer.strategy.restore_checkpoint_after_setup:
             trainer._checkpoint_connector._restore_modules_and_callbacks()
 
@@ -289,7 +305,7 @@ class _Fit:
             progress = trainer.fit_loop.epoch_loop.batch_progress
             best_paths = [getattr(each, "best_model_path", "") for each in _best_savers(trainer)]
             label = replace(
-                self._resumption.label,
+                self.check.label_for_save(trainer.lightning_module, trainer.optimizers),
                 epoch=trainer.fit_loop.epoch_progress.current.started - (not progress.is_last_batch),
                 needs=[os.path.basename(each) for each in best_paths if each.endswith(".ckpt")],
                 has_stopped=bool(trainer.should_stop) and self._stoppers.have_lost_patience(),
@@ -300,7 +316,7 @@ class _Fit:
             checkpoint[GENERATORS] = self._generators()
             self._saved_step = trainer.global_step
             self._saved_epochs = trainer.fit_loop.epoch_progress.current.processed
-        checkpoint[KEY] = replace(label, step=trainer.global_step, sources=sources.loaded()).text()
+        checkpoint[KEY] = replace(label, step=trainer.global_step).text()
         return checkpoint
 
     def _generators(self) -> dict[tuple[int, int], Any]:
@@ -364,9 +380,9 @@ class _Fit:
     def _end(self) -> None:
         """Leave the metrics and the generators as the fit did, if it was resumed at its end and so ran no epoch."""
         trainer = self._trainer
+        self.check.conclude(trainer.lightning_module, trainer.optimizers, sets_trainable=True)
         for name, value in self._metrics.items():
             trainer.callback_metrics.setdefault(name, import_module("torch").tensor(value))
         replay.set_random_state(self._trainer, (self._to_replay or {}).get("save"))
-        if self._ranks.rank == 0:
-            self._resumption.finish(not trainer.should_stop or self._stoppers.have_lost_patience())
+        self._resumption.finish(not trainer.should_stop or self._stoppers.have_lost_patience(), self._ranks)
         self._is_training = False

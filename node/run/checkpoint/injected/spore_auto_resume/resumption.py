@@ -7,12 +7,26 @@ import os
 import secrets
 import shlex
 import shutil
-from collections.abc import Callable
+from collections import ChainMap
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from . import ANYWAY_VARIABLE, DECLINED, EDITED, EXPECTED, REQUIRED_VARIABLE, attempt, claims, labels, records, sources
+from . import (
+    ANYWAY_VARIABLE,
+    DECLINED,
+    EDITED,
+    EXPECTED,
+    REQUIRED_VARIABLE,
+    attempt,
+    claims,
+    labels,
+    records,
+    rejections,
+    seeds,
+    sources,
+)
 from .attempt import REMEDY, run_directories, say
 from .choice import Limit, Verdict, choose
 from .description import LIMIT, LOOPS, NUMBER, OUTPUT, TRIAL, differences, essential_differences
@@ -44,6 +58,7 @@ class Resumption:
     own: tuple[Checkpoint, ...] = ()  # all that the call has saved in earlier attempts
     is_declined: bool = False  # there is a checkpoint that the user may have expected it to resume from
     is_expected: bool = False  # but it is another model's, or `--again` repeats it
+    was_rejected: bool = False  # the checkpoint has failed its check before
 
     def own_path(self, path: str) -> str:
         """Return where a checkpoint of an earlier attempt is now, as the run's directory may have moved."""
@@ -63,10 +78,12 @@ class Resumption:
                 with suppress(OSError):
                     (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
 
-    def finish(self, has_ended: bool) -> None:
-        """Note that the call returns, at its end or after a pause such as a time limit. Call this on the first rank."""
-        claims.claim(self.label, is_finished=True)
-        self.delete_extra_saves(has_ended)
+    def finish(self, has_ended: bool, ranks: Ranks) -> None:
+        """Note that the call returns, at its end or after a pause such as a time limit."""
+        seeds.use_up()
+        if ranks.rank == 0:
+            claims.claim(self.label, is_finished=True)
+            self.delete_extra_saves(has_ended)
 
 
 def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumption | None:
@@ -76,18 +93,23 @@ def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumptio
     call would start over, before it can overwrite anything.
     """
     decided = None
+    rejected = ChainMap(*ranks.gather(rejections.read()))  # a load may have failed on one host only
     if ranks.rank == 0:
         try:
-            decided = _decide(describe())
+            decided = _decide(describe(), rejected)
         except Exception as error:  # the other ranks are waiting
             attempt.warn_unsupported(library, error)
     resumption = _agree(library, ranks.gather(decided)[0], ranks)
     attempt.report_resuming(resumption is not None and resumption.checkpoint is not None)
-    if resumption is not None and resumption.is_declined:
+    if resumption is None:
+        return None
+    if resumption.is_declined:
         with suppress(OSError):
             attempt.attempt_file(EXPECTED if resumption.is_expected else DECLINED).touch()
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
+    for own_seeds in ranks.gather(seeds.begin_call(resumes=bool(resumption.own))):
+        resumption.label.seeds.update(own_seeds if resumption.label.command else {})
     return resumption
 
 
@@ -117,7 +139,7 @@ def _agree(library: str, resumption: Resumption | None, ranks: Ranks) -> Resumpt
     return replace(resumption, checkpoint=Checkpoint(path, label))
 
 
-def _decide(call: Call) -> Resumption | None:
+def _decide(call: Call, rejected: Mapping[str, str]) -> Resumption | None:
     """Give a training call its label and its checkpoint. Returns None if it saves outside the run's directories."""
     directory = attempt.run_directory_of(call.output)
     if directory is None:
@@ -129,7 +151,7 @@ def _decide(call: Call) -> Resumption | None:
     taken = {each.trainer for each in earlier_calls}
     found = records.upgraded(found, directory, call.old_identity, label)
     found = [each for each in found if each.label.trainer not in taken]
-    resumption = _resumption(call, label, found)
+    resumption = _resumption(call, label, found, rejected)
     claims.claim(resumption.label)
     return resumption
 
@@ -144,6 +166,7 @@ def _new_label(call: Call, saved: list[Label], earlier_calls: list[Label]) -> La
         call.label,
         trainer=secrets.token_hex(8),
         details=details,
+        command="" if call.script_choice is False else seeds.command()["digest"],
         attempt=attempt.attempt_id(),
         serial=1 + max((each.serial for each in saved), default=0),
         reruns=max(reruns, default=0),
@@ -152,7 +175,7 @@ def _new_label(call: Call, saved: list[Label], earlier_calls: list[Label]) -> La
     )
 
 
-def _resumption(call: Call, label: Label, found: list[Checkpoint]) -> Resumption:
+def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Mapping[str, str]) -> Resumption:
     """Continue the earlier call that this one repeats. A script's own choice of a checkpoint always wins."""
     verdict = choose(label, call.limit, found)
     if verdict is None or call.script_choice is False:
@@ -165,9 +188,11 @@ def _resumption(call: Call, label: Label, found: list[Checkpoint]) -> Resumption
     if call.objection:
         say(f"warning: spore does not pass {path} to the trainer, because {call.objection}; {REMEDY}")
         return Resumption(label, is_declined=True)
+    if reason := rejected.get(rejections.key_of(saved)):
+        verdict.objections.append(reason)
     if verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
         return _decline(call, label, verdict)
-    return Resumption(continued, verdict.checkpoint, own)
+    return Resumption(continued, verdict.checkpoint, own, was_rejected=reason is not None)
 
 
 def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:

@@ -1,0 +1,124 @@
+"""Checks that a resumed model is the one that was saved, and otherwise makes the next attempt train without it.
+
+A load has changed the script's model, optimizer and callbacks, so the same process cannot start from step 0.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import traceback
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NoReturn
+
+from . import ANYWAY_VARIABLE, REQUIRED_VARIABLE, rejections, seeds, sources, weights
+from .attempt import say
+from .labels import Checkpoint, Label
+from .ranks import Ranks
+from .resumption import Resumption
+
+EXIT_RETRY = 75  # as after a preemption, so that a scheduler repeats the line
+OPTIMIZER = "the optimizer"
+
+_LOADER = re.compile(r"_load_(from|optimizer|scaler|callback|rng)|deepspeed_load|_?restore_(modules|training)")
+_MACHINE_FAULT = re.compile(r"CUDA|CUBLAS|cuDNN|NCCL|gloo|memory|by signal|exited unexpectedly")
+
+
+def _state(model: Any, optimizers: Iterable[Any]) -> dict[str, str]:
+    """Describe a model's tensors and its optimizers' classes. A failure must not reach the script."""
+    with suppress(Exception):
+        classes = ",".join(type(getattr(each, "optimizer", each)).__name__ for each in optimizers)
+        return weights.in_memory(model) | {OPTIMIZER: f"{classes} - -"}
+    return {}
+
+
+class Check:
+    """The check of one training call. The first rank compares, because the label describes its tensors."""
+
+    def __init__(self, resumption: Resumption, ranks: Ranks) -> None:
+        self._resumption = resumption
+        self._ranks = ranks
+        self._path, self._saved = resumption.checkpoint or Checkpoint("", Label())
+        self._loaded: dict[str, str] = {}
+        self.is_pending = resumption.checkpoint is not None
+
+    def label_for_save(self, model: Any, optimizers: Iterable[Any]) -> Label:
+        """Return the call's label with the model's state. A save before the verdict must not hide a bad load."""
+        seeds.keep_for_retry()
+        tensors = self._saved.tensors if self.is_pending else _state(model, optimizers)
+        return replace(self._resumption.label, tensors=tensors, sources=sources.loaded())
+
+    def note_loaded(self, model: Any, optimizers: Iterable[Any]) -> None:
+        """Sample the model after the hooks that the script had already run when it saved."""
+        if self.is_pending:
+            self._loaded = _state(model, optimizers)
+
+    def conclude(self, model: Any, optimizers: Iterable[Any], sets_trainable: bool = False) -> None:
+        """Stop all ranks unless each tensor was as saved, at `note_loaded` or now, just before the first step.
+
+        A hook in between may repeat an earlier change or make the next one. `sets_trainable` is for calls in which no
+        hook can do so.
+        """
+        if not self.is_pending:
+            return
+        self.is_pending = False
+        for name, parameter in model.named_parameters() if sets_trainable else ():
+            if self._saved.tensors.get(weights.WRAPPER.sub("", name), "").endswith(str(not parameter.requires_grad)):
+                parameter.requires_grad = not parameter.requires_grad
+        reason = self._ranks.gather(self._compare(_state(model, optimizers)) if self._ranks.rank == 0 else "")[0]
+        if reason and self._resumption.was_rejected and ANYWAY_VARIABLE in os.environ:
+            say(f"warning: --resume-anyway continues, although {reason}")
+        elif reason:
+            self._stop(reason)
+
+    def _compare(self, current: dict[str, str]) -> str:
+        """Return how the model differs from the saved one, or "". Say which tensors cannot be compared."""
+        saved = self._saved.tensors
+        if not (saved and current):
+            say(f"cannot check the loaded model, because there is no sample of the tensors of {self._path}")
+            return ""
+        names = sorted(saved | current)
+        unread = {name for name in names if weights.UNREADABLE in (saved.get(name), current.get(name))}
+        one_sided = saved.keys() ^ current.keys()
+        if unread & one_sided:  # FSDP has joined tensors under a new name
+            unread |= one_sided
+        has_new_settings = self._saved.details != self._resumption.label.details  # such as the precision
+        faults = []
+        for name in names:
+            if name in unread or saved.get(name, "") == self._loaded.get(name):
+                continue
+            if name in one_sided:
+                faults.append(f"{name} is {'missing' if name in saved else 'new'}")
+                continue
+            values, dtype, is_trainable = current[name].split(" ")
+            saved_values, saved_dtype, was_trainable = saved[name].split(" ")
+            if is_trainable != was_trainable:
+                faults.append(f"{name} is {'trainable' if is_trainable == 'True' else 'frozen'} unlike at the save")
+            elif dtype != saved_dtype and has_new_settings:
+                unread.add(name)
+            elif values != saved_values:
+                faults.append(f"{name} is not as it was saved")
+        if unread:
+            say(f"cannot check {len(unread)} sharded, quantized or converted tensors, such as {min(unread)}")
+        return f"after the load, {faults[0]} ({len(faults)} in all differ)" if faults else ""
+
+    def on_error(self, error: Exception, step: int) -> None:
+        """Reject the checkpoint if its load or its first step has failed. A fault of the machine is not its fault."""
+        is_in_load = any(_LOADER.match(each.name) for each in traceback.extract_tb(error.__traceback__))
+        is_external = isinstance(error, (OSError, MemoryError, ImportError)) or type(error).__module__ != "builtins"
+        is_unrelated = is_external or _MACHINE_FAULT.search(str(error))
+        has_trained = step > self._saved.step and not self.is_pending
+        if self._path and not has_trained and (is_in_load or not is_unrelated):
+            traceback.print_exc()
+            self._stop(f"resuming raised {type(error).__name__}")  # its text may contain a secret
+
+    def _stop(self, reason: str) -> NoReturn:
+        rejections.add(self._saved, reason, is_final=self._resumption.was_rejected)
+        say(f"warning: the trainer stops, and {self._path} is kept: {reason}")
+        if os.environ.get(REQUIRED_VARIABLE) == "1":
+            raise SystemExit("spore: --require-resume stops the run")
+        say(f"run the same line again to train from step 0, or add --resume-anyway {shlex.quote(self._path)}")
+        raise SystemExit(EXIT_RETRY)

@@ -1,0 +1,116 @@
+"""Starts the global generators of Python, NumPy and torch from one random seed, which checkpoints record.
+
+Only the process that saved a checkpoint gets its seed again. A script that seeds a generator does so later, and wins.
+Many processes import this module, so it imports little.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from importlib import import_module
+
+from . import SEEDS
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+GENERATORS = ("random", "numpy.random", "torch")
+HALF = 2**64  # a seed's lower half is for the generators that a fork inherits
+
+
+class Process:
+    """How this process was started, before the script could change that, and its seed."""
+
+    def __init__(self, target: object = None, inherited: int | None = None) -> None:
+        self.arguments = list(sys.argv)
+        self.variables = dict(os.environ)
+        self.directory = os.path.realpath("/proc/self/cwd")
+        self.target = target  # tells the children of `multiprocessing` apart
+        self.salt = os.urandom(8)  # for its forks; it is never restored
+        self.torch_seed = 0
+        self.has_resumed = False
+        fresh = _fresh_seed() if inherited is None else _fresh_seed() // HALF * HALF + inherited
+        saved = None
+        if os.path.isdir(os.path.join(os.path.dirname(os.environ.get("SPORE_CHECKPOINTS_FILE", "/")), SEEDS)):
+            saved = import_module(f"{__package__}.seeds").take(self)
+        self.is_restored = saved is not None
+        self.seed = saved or fresh
+
+    def start(self, name: str, seed: int) -> None:
+        """Seed a generator, so that `unseeded` still lists it."""
+        module = sys.modules[name]
+        if name == "random":
+            module.seed(seed)
+            module.Random.gauss_next = vars(module._inst).pop("gauss_next")
+        elif name == "torch":
+            self.torch_seed = seed % 2**52 + 2**52  # as large as those that torch draws by itself
+            module.manual_seed(self.torch_seed)
+        else:
+            module.set_state(module.MT19937(seed).state)
+
+    def unseeded(self) -> list[str]:
+        """List the generators that the script has not seeded (`seed` in random.py, `_legacy_seeding` in NumPy)."""
+        tests: dict[str, Any] = {
+            "random": lambda module: "gauss_next" not in vars(module._inst),
+            "numpy.random": lambda module: module.mtrand._rand._bit_generator._seed_seq is not None,
+            "torch": lambda module: module.initial_seed() == self.torch_seed,
+        }
+        return [name for name in GENERATORS if name in sys.modules and tests[name](sys.modules[name])]
+
+    def begin_call(self, resumes: bool) -> None:
+        """Stop repeating an earlier attempt, if the process turns out not to resume its checkpoint."""
+        self.has_resumed |= resumes
+        if self.is_restored and not self.has_resumed:
+            self.is_restored = False
+            for name in self.unseeded():
+                self.start(name, _fresh_seed())
+
+
+process: Process | None = None
+
+
+def _fresh_seed() -> int:
+    return int.from_bytes(os.urandom(16), "big")
+
+
+def patch(module: Any) -> None:
+    """Seed a generator that has just been imported. A failure leaves it random, and a later attempt declines."""
+    global process  # noqa: PLW0603
+    if "--multiprocessing-fork" in sys.argv:  # a spawned process does not know its script and its name yet
+        return
+    with suppress(Exception):
+        if process is None:
+            current = getattr(sys.modules.get("multiprocessing.process"), "_current_process", None)
+            process = Process(getattr(current, "name", "MainProcess"))
+        process.start(module.__name__, process.seed)
+
+
+def _after_fork() -> None:
+    """Give a trainer's fork its own seed, or else a worker would replay the games of the last attempt.
+
+    As without spore, forks that inherit the same state of NumPy and torch draw the same numbers from them.
+    """
+    global process  # noqa: PLW0603
+    parent = process
+    process = None
+    if parent is None or not (parent.is_restored or f"{__package__}.resumption" in sys.modules):
+        return
+    with suppress(Exception):
+        identity = import_module(f"{__package__}.identity")
+        states: dict[str, Any] = {
+            "numpy.random": lambda module: module.bytes(16),
+            "torch": lambda module: module.get_rng_state().tolist(),
+        }
+        inherited = {name: states[name](sys.modules[name]) for name in parent.unseeded() if name in states}
+        child = getattr(sys._getframe(1).f_locals.get("process_obj"), "__dict__", {})  # multiprocessing/popen_fork.py
+        target = [parent.target, getattr(child.get("_target"), "__name__", ""), identity.simplified(child.get("_args"))]
+        process = Process(target, int(identity.digest([parent.salt, inherited]), 16))
+        for name in inherited:
+            process.start(name, process.seed % HALF)
+        process.start("random", process.seed)
+
+
+os.register_at_fork(after_in_child=_after_fork)
