@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.run.checkpoint import auto_resume
+from tests.support import released
 from tests.support.agents import running
 from tests.support.paths import ROOT
 from tests.support.programs import OFFLINE, WITH_ONLY_LOOPBACK
@@ -49,17 +50,39 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "scenarios",
     [
-        pytest.param("directory_listing loader_workers sweep folds stages early_stopping changed_settings", id="short"),
+        pytest.param(
+            "directory_listing loader_workers sweep folds stages early_stopping changed_settings"
+            " renamed_tensors unseeded_split changed_model",
+            id="short",
+        ),
         pytest.param(
             "new_trial required_and_anyway again unseeded data_in_files wrappers schedules open_steps own_saves"
-            " subclass forked_child given_tensors unseeded_split unchanged_torch",
+            " subclass forked_child given_tensors unchanged_torch rejection unrelated_errors forked_workers"
+            " fresh_unless_resumed unreadable_tensors",
             id="rest",
             marks=pytest.mark.soak,
         ),
     ],
 )
 def test_a_preempted_script_gets_the_results_that_it_gets_alone(tmp_path: Path, scenarios: str) -> None:
-    env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"}
+    compare(tmp_path, scenarios)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("packages", ["peft", "transformers4"], ids=["version_5", "version_4"])
+def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path, packages: str) -> None:
+    added = TRAINER_PYTHON.parents[1] / packages
+    assert added.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
+    release = released.unpacked(tmp_path / "code", commit="4bfd2900")
+    scenarios = (
+        "all_architectures unseeded_split split_of_datasets unseeded_models changed_models changed_adapters"
+        " no_false_alarm released_checkpoints"
+    )
+    compare(tmp_path, scenarios, PYTHONPATH=str(added), RELEASE=str(release))
+
+
+def compare(tmp_path: Path, scenarios: str, **variables: str) -> None:
+    env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1"} | variables
     command = [TRAINER_PYTHON, ROOT / "tests/trainers/differential.py", tmp_path, *scenarios.split()]
     done = subprocess.run(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert done.returncode == 0, done.stdout[-5000:]

@@ -49,6 +49,22 @@ AUTO_RESUME_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/e2e/test_auto_resume.py -k short",
     ),
     Mutant(
+        CORRUPTING,
+        "trains on with a model that is not the saved one",
+        INJECTED + "check.py",
+        "self._stop(reason)",
+        "pass",
+        "-x tests/e2e/test_auto_resume.py -k short",
+    ),
+    Mutant(
+        CORRUPTING,
+        "gives a trainer's seed to a worker",
+        INJECTED + "seeds.py",
+        "roles.union(_RANKS)",
+        "()",
+        "-x tests/node/cli/test_run_seeds.py",
+    ),
+    Mutant(
         LOSING,
         "forgets Lightning's best score in a new directory",
         INJECTED + "lightning.py",

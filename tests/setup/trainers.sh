@@ -9,6 +9,11 @@ $install "$torch" 2>/dev/null || $install --extra-index-url https://download.pyt
 $install "$torch" "transformers>=5,<6" "accelerate>=1.15,<2" "lightning>=2.6,<3" \
     "trl>=1.20,<2" "jsonargparse[signatures]>=4.55,<5" "keras>=3.16,<4"
 
+# The differential test puts one of these directories first on its path.
+$install --upgrade --no-deps --target "$1/peft" "peft==0.22.*"
+$install --upgrade --no-deps --target "$1/transformers4" "transformers==4.57.*" "peft==0.17.*" "datasets==4.0.*" \
+    "huggingface_hub<1" "tokenizers==0.22.*" requests urllib3 certifi charset_normalizer
+
 # In an environment of its own, because trainers that find TensorBoard choose another default logger.
 "${PYTHON:-python3}" -m venv "$1/tensorboard"
 "$1/tensorboard/bin/pip" install --quiet --disable-pip-version-check "tensorboard>=2.21,<3"

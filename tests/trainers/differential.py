@@ -6,22 +6,28 @@ is the reference. A script reports its results with `see`. A scenario fails with
 
 import gc
 import json
+import multiprocessing
 import os
 import pickle
+import random
 import shutil
 import signal
+import socket
 import sys
 import tempfile
 import time
 import traceback
+from contextlib import suppress
 from functools import partial
+from hashlib import sha256
 from importlib import import_module
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
 
-import datasets
+import architectures
 import lightning
+import numpy as np
 import torch
 import torch._dynamo
 import transformers
@@ -30,26 +36,38 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
-sys.path.append(str(Path(__file__).parents[2] / "node/run/checkpoint/injected"))
-PATCHES = import_module("spore_auto_resume").PATCHES
+ROOT = Path(__file__).parents[2]
+sys.path.append(str(ROOT))
+write_index = import_module("node.run.checkpoint.injected.spore_auto_resume.labels").write_index
+write_seeds = import_module("node.run.checkpoint.seeds").write_seeds
 PLAN = SimpleNamespace(steps=0, term=None, kill=None)
 
 
-def run(script, bare=False, term=None, kill=None, **variables):
+def run(script, bare=False, term=None, kill=None, ranks=1, release=ROOT, **variables):
     """Make one attempt. Its process group gets SIGTERM during its step number `term`, or SIGKILL during `kill`."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        job = {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": str(ranks), "MASTER_PORT": str(probe.getsockname()[1])}
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as files:
-        log = Path(files, "log")
-        pid = os.fork()
-        if pid == 0:
+        write_seeds(write_index([Path("out")], Path(files)), sys.argv, "SPORE_AGAIN" in variables, Path(files))
+        variables.update(SPORE_CHECKPOINTS_FILE=f"{files}/list", SPORE_ATTEMPT=f"run7/{os.urandom(8).hex()}")
+
+        def start(rank):
             os.setsid()
-            os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT), 1)
+            os.dup2(os.open(Path(files, f"log{rank}"), os.O_WRONLY | os.O_CREAT), 1)
             os.dup2(1, 2)
             vars(PLAN).update(term=term, kill=kill)
-            os.environ.update(variables, SPORE_CHECKPOINTS_FILE=f"{files}/list", SPORE_ATTEMPT=f"run7/{os.getpid()}")
+            os.environ.update(variables)
+            if ranks > 1:
+                os.environ.update(job, RANK=str(rank), LOCAL_RANK=str(rank))
+                os.environ.update(MASTER_ADDR="127.0.0.1", GLOO_SOCKET_IFNAME="lo")
+            sys.path.append(f"{release}/node/run/checkpoint/injected")
             os._exit(execute(script, bare))
-        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        text = log.read_text()
-    assert code != 1, text
+
+        pids = [os.fork() or start(rank) for rank in range(ranks)]
+        codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+        text = "".join(Path(files, f"log{rank}").read_text() for rank in range(ranks))
+    code = codes[0]
+    assert 1 not in codes, text
     assert "cannot resume the trainer" not in text, text
     seen = [json.loads(line[5:]) for line in text.splitlines() if line.startswith("SEEN ")]
     said = "\n".join(line for line in text.splitlines() if line.startswith("spore:"))
@@ -60,24 +78,26 @@ def execute(script, bare):
     """Run a script, whose stack begins here as far as spore can see, and return its exit code."""
     try:
         torch.seed()  # as in a new process
-        for name in () if bare else PATCHES.keys() & sys.modules.keys():
-            import_module(f"spore_auto_resume.{PATCHES[name]}").patch(sys.modules[name])
+        np.random.set_state(np.random.MT19937().state)
+        patches = import_module("spore_auto_resume").PATCHES
+        for name in () if bare else patches.keys() & sys.modules.keys():
+            import_module(f"spore_auto_resume.{patches[name]}").patch(sys.modules[name])
         identity = import_module("spore_auto_resume.identity")
         callers = identity.callers
         identity.callers = lambda: takewhile(lambda frame: frame.f_code is not execute.__code__, callers())
         script()
     except SystemExit as stop:
-        return 3 if stop.code else 0
+        return 75 if stop.code == 75 else 3 if stop.code else 0
     except BaseException:
         traceback.print_exc()
         return 1
     return 0
 
 
-def alone(script):
+def alone(script, **options):
     """Run the reference on an empty disk, and leave an empty one."""
     shutil.rmtree("out", ignore_errors=True)
-    result = run(script, bare=True)
+    result = run(script, bare=True, **options)
     shutil.rmtree("out")
     return result
 
@@ -97,6 +117,14 @@ def see(*values):
     print("SEEN", json.dumps(values), flush=True)
 
 
+def count_step(*_):
+    PLAN.steps += 1
+    print("STEP", flush=True)
+    if PLAN.steps in (PLAN.term, PLAN.kill):
+        os.killpg(0, signal.SIGTERM if PLAN.term else signal.SIGKILL)
+        time.sleep(0.05)  # in which a loader's workers would die
+
+
 class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
@@ -106,11 +134,7 @@ class Net(torch.nn.Module):
 
     def forward(self, x, labels):
         if self.training:
-            PLAN.steps += 1
-            print("STEP", flush=True)
-            if PLAN.steps in (PLAN.term, PLAN.kill):
-                os.killpg(0, signal.SIGTERM if PLAN.term else signal.SIGKILL)
-                time.sleep(0.05)  # in which a loader's workers would die
+            count_step()
         return {"loss": (self.dropout(self.layer(x)) @ self.head - labels).square().mean()}
 
 
@@ -273,6 +297,8 @@ def again(call):
 
 def unseeded(call):
     """A pretrained model with a new head and adapters, all initialized without a seed."""
+
+    import datasets
 
     def save_base():
         sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
@@ -441,12 +467,346 @@ def given_tensors(call):
     assert [run(partial(script, scale)).steps for scale in (2, 2, 50)] == [4, 0, 4]
 
 
-def unseeded_split(call):
-    def script(**options):
-        call(Net(), torch.utils.data.random_split(rows(3), [4, 12], **options)[0], epochs=1)
+def outcome(script, term=6, **options):
+    """Preempt an unseeded script, and retry it. Return whether it has resumed, and what spore has said.
 
-    assert not run(partial(script, generator=torch.Generator().manual_seed(1))).said
-    assert "random_split has no seed" in run(script).said
+    The reference runs without spore, from the generators with which the surviving training began.
+    """
+
+    def started(name, is_reference=False):
+        path = Path(name + os.getenv("RANK", ""))
+        if is_reference:
+            setters = (random.setstate, np.random.set_state, torch.set_rng_state)
+            for setter, state in zip(setters, pickle.loads(path.read_bytes()), strict=True):
+                setter(state)
+        else:
+            path.write_bytes(pickle.dumps((random.getstate(), np.random.get_state(), torch.get_rng_state())))
+        script()
+
+    shutil.rmtree("out", ignore_errors=True)
+    first = run(partial(started, "first"), term=term, **options)
+    options.pop("release", None)
+    saved = {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
+    last = run(partial(started, "last"), **options)
+    if last.code == 75:
+        assert not last.seen, last
+        assert last.steps == 0 or "raised" in last.said, last
+        assert saved == {path: path.read_bytes() for path in saved}
+        last = run(partial(started, "last"), **options)
+    has_resumed = "starts from step 0, and not from" not in last.said
+    expected = alone(partial(started, "first" if has_resumed else "last", is_reference=True), **options)
+    assert last.seen == expected.seen != [], (expected, first, last)
+    assert last.steps == expected.steps - first.steps * has_resumed, (expected, first, last)
+    return has_resumed, last.said
+
+
+def resumes(script, **options):
+    """Assert that a script resumes with the right result, and that spore has checked every tensor."""
+    has_resumed, said = outcome(script, **options)
+    assert has_resumed, said
+    assert "warning" not in said, said
+    assert "cannot check" not in said, said
+
+
+def see_weights(model):
+    tensors = [getattr(each, "to_local", each.detach)() for each in model.state_dict().values()]
+    values = [each.tolist() for each in tensors]
+    see(sha256(repr(values).encode()).hexdigest(), [each.requires_grad for each in model.parameters()])
+
+
+def train_any(model, data, change=None, **more):
+    """Train any model for three epochs. `change` gets the trainer, the model, the optimizer and the next epoch."""
+
+    class Changing(transformers.TrainerCallback):
+        def on_epoch_begin(self, args, state, control, optimizer, **_):
+            if change:
+                change(trainer, model, optimizer.optimizer, int(state.epoch or 0))
+
+    options = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "remove_unused_columns": False}
+    args = TrainingArguments("out", learning_rate=0.01, per_device_train_batch_size=4, **options | more)
+    trainer = Trainer(model, args, train_dataset=data, callbacks=[Changing()])
+    trainer.train()
+    see_weights(model)
+
+
+def fit_any(model, data, change=None, **more):
+    """Train likewise with Lightning."""
+
+    class Changing(Module):
+        def on_train_epoch_start(self):
+            if change:
+                change(trainer, model, trainer.optimizers[0], self.current_epoch)
+
+    options = {"enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu", "logger": False}
+    trainer = lightning.Trainer(max_epochs=3, limit_val_batches=0, default_root_dir="out", **options | more)
+    trainer.fit(Changing(model, data, 0.02, 0))
+    see_weights(model)
+
+
+ANY_MODEL = {train: train_any, fit: fit_any}
+
+
+def architecture(name, **options):
+    model, data = architectures.build(name)
+    model.register_forward_pre_hook(count_step)
+    train_any(model, data, **options)
+
+
+def renamed_tensors(call):
+    if call is train:
+        architectures.model_class("vit")  # imports it once for all forks
+        resumes(partial(architecture, "vit"))
+
+
+def all_architectures(call):
+    if call is train:
+        import_module("peft")
+        resumed = []
+        for name in (*architectures.MODELS, *architectures.ADAPTERS):
+            architectures.model_class(name)
+            has_resumed, said = outcome(partial(architecture, name))
+            print(transformers.__version__, name, "resumed" if has_resumed else said, flush=True)
+            assert "cannot check" not in said, said
+            assert has_resumed or name in architectures.ADAPTERS, said
+            resumed.append(has_resumed)
+        assert sum(resumed) >= 0.9 * len(resumed)
+
+
+def random_rows():
+    """Split with each of the global generators."""
+    data = rows(3) + rows(4)
+    random.shuffle(data)
+    data = [data[each] for each in np.random.permutation(32)[:24]]
+    return torch.utils.data.random_split(data, [16, 8])[0]
+
+
+def unseeded_split(call):
+    resumes(lambda: call(Net(), random_rows()))
+
+
+def unseeded_models(call):
+    """The second model's initial weights depend on all that the first training has drawn."""
+
+    def script(**options):
+        for fold in range(2):
+            call(Net(), random_rows(), output=f"out/fold{fold}", **options)
+
+    resumes(script, term=18)
+    if call is train:
+        resumes(partial(script, save_strategy="steps", eval_strategy="epoch"), term=18)
+
+
+def split_of_datasets(call):
+    import datasets
+
+    def script():
+        call(Net(), datasets.Dataset.from_list(rows(3) + rows(4)).train_test_split(0.5)["train"].with_format("torch"))
+
+    resumes(script)
+
+
+def in_fork(target):
+    child = multiprocessing.get_context("fork").Process(target=target)
+    child.start()
+    child.join()
+
+
+def play():
+    see(random.random(), np.random.random(), torch.rand(1).item())
+
+
+def forked_workers(call):
+    """Workers play new games in each attempt, unless the script has seeded the generators that they inherit."""
+
+    def learn():
+        call(Net(), random_rows())
+
+    def script(start, is_seeded):
+        if is_seeded:
+            transformers.set_seed(1)
+        in_fork(play)
+        start(learn)
+
+    for start, is_seeded in ((lambda it: it(), False), (in_fork, False), (lambda it: it(), True)):
+        shutil.rmtree("out", ignore_errors=True)
+        attempts = [run(partial(script, start, is_seeded), kill=kill) for kill in (5, 5, None)]
+        assert [each.steps for each in attempts] == [5, 5, 4], attempts
+        games = [len({each.seen[0][generator] for each in attempts}) for generator in range(3)]
+        assert games == ([3, 1, 1] if is_seeded else [3, 3, 3]), attempts
+
+
+def fresh_unless_resumed(call):
+    def script(rate):
+        play()
+        call(Net(), rows(3), rate, epochs=1)
+        play()
+
+    if call is fit:  # the other trainer seeds all generators
+        first = run(partial(script, 0.01))
+        assert not {*first.seen[-1]} & {*run(partial(script, 0.02)).seen[-1]}
+        assert not {*first.seen[0]} & {*run(partial(script, 0.02), SPORE_AGAIN="1").seen[0]}
+
+
+def changing(call, change, epochs=(1,), **options):
+    """Train a model that is changed at the start of some epochs."""
+
+    def at_epoch(trainer, model, optimizer, epoch):
+        if epoch in epochs:
+            change(trainer, model, optimizer)
+
+    torch.manual_seed(0)
+    ANY_MODEL[call](Net(), rows(3), at_epoch, **options)
+
+
+def freeze(_trainer, model, _optimizer):
+    model.layer.requires_grad_(False)
+
+
+def shrink(_trainer, model, _optimizer):
+    model.head.data.mul_(0.5)
+
+
+def add_group(_trainer, _model, optimizer):
+    optimizer.add_param_group({"params": [optimizer.param_groups[0]["params"].pop()]})
+
+
+def add_adapter(_trainer, model, _optimizer):
+    model.layer = torch.nn.Sequential(model.layer, torch.nn.Linear(8, 8))
+
+
+def replace_optimizer(trainer, model, _optimizer):
+    trainer.optimizers = [torch.optim.RAdam(model.parameters())]
+
+
+def changed_model(call):
+    change, reason = (freeze, "layer.bias is trainable") if call is train else (add_group, "raised ValueError")
+    assert reason in outcome(partial(changing, call, change), term=9)[1]
+
+
+def changed_models(call):
+    resumes(partial(changing, call, freeze), term=4)  # the change follows the save
+    resumes(partial(changing, call, freeze, (1, 2)), term=8)  # the script repeats it
+    resumes(partial(changing, call, freeze), term=None)  # the call has finished
+    resumes(partial(changing, call, shrink), term=4)
+    outcome(partial(changing, call, shrink), term=6)
+    for change in (freeze, add_adapter, *([replace_optimizer] if call is fit else [])):
+        assert not outcome(partial(changing, call, change), term=9)[0]
+
+
+def changed_adapters(call):
+    def merge(_trainer, model, _optimizer, epoch):
+        for layer in model.modules() if epoch == 1 else ():
+            if hasattr(layer, "lora_B"):
+                layer.weight.data += layer.get_delta_weight("default")
+                layer.lora_B.default.weight.data.zero_()
+
+    def add(_trainer, model, _optimizer, epoch):
+        if epoch == 1:
+            model.add_adapter("second", import_module("peft").LoraConfig())
+
+    if call is train:
+        assert "is not as it was saved" in outcome(partial(architecture, "lora", change=merge), term=9)[1]
+        outcome(partial(architecture, "lora", change=add), term=9)
+
+
+def rejection(call):
+    script = partial(changing, call, freeze)
+    run(script, term=9)
+    stopped = [run(script, SPORE_REQUIRE_RESUME="1") for _ in range(2)]
+    assert [(each.code, each.steps) for each in stopped] == [(3, 0)] * 2, stopped
+    assert run(script, SPORE_RESUME_ANYWAY=stopped[1].said.split()[-1]).steps == 3
+
+
+def unrelated_errors(call):
+    """Only an error that the resume may have caused costs the checkpoint."""
+
+    def script(error=None):
+        def fail(*_):
+            if error:
+                raise error
+
+        net = Net()
+        net.register_forward_hook(fail)
+        with suppress(OSError, RuntimeError):
+            ANY_MODEL[call](net, rows(3))
+
+    run(script, term=6)
+    for error in (ConnectionError(), torch.OutOfMemoryError(), RuntimeError("CUDA error")):
+        assert run(partial(script, error)).code == 0
+    assert run(partial(script, AttributeError())).code == 75
+    assert run(script).steps == 12
+
+
+def no_false_alarm(call):
+    """Two ranks with their own batch statistics, mixed and half precision, and tied weights."""
+
+    def script(dtype=torch.float32, **options):
+        config = transformers.GPT2Config(**architectures.MODELS["gpt2"][1])
+        model = transformers.GPT2LMHeadModel(config)
+        model.transformer.ln_f = torch.nn.BatchNorm1d(6)
+        model.register_forward_pre_hook(count_step)
+        ANY_MODEL[call](model.to(dtype), [architectures.text() for _ in range(16)], **options)
+
+    architectures.model_class("gpt2")
+    parallel = {} if call is train else {"devices": 2, "strategy": "ddp"}
+    resumes(partial(script, **parallel), term=3, ranks=2)
+    resumes(partial(script, **({"bf16": True} if call is train else {"precision": "bf16-mixed"})))
+    resumes(partial(script, torch.bfloat16))
+    assert not outcome(partial(changing, call, freeze, **unused_parameters(call)), term=5, ranks=2)[0]
+
+
+def unused_parameters(call):
+    return {} if call is train else {"devices": 2, "strategy": "ddp_find_unused_parameters_true"}
+
+
+def unreadable_tensors(call):
+    def quantized():
+        net = Net()
+        net.register_buffer("table", torch.quantize_per_tensor(torch.ones(4), 0.1, 0, torch.qint8))
+        fit(net, rows(3))
+
+    class Sharded(Module):
+        def configure_model(self):
+            import_module("torch.distributed.fsdp").fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+
+    def sharded():
+        strategy = lightning.pytorch.strategies.ModelParallelStrategy(2, 1)
+        options = {"enable_progress_bar": False, "accelerator": "cpu", "logger": False, "limit_val_batches": 0}
+        module = Sharded(Net(), rows(3), 0.02, 0)
+        lightning.Trainer(max_epochs=3, default_root_dir="out", devices=2, strategy=strategy, **options).fit(module)
+        see_weights(module)
+
+    if call is fit:
+        for has_resumed, said in (outcome(quantized), outcome(sharded, term=2, ranks=2)):
+            assert has_resumed, said
+            assert "sharded, quantized or converted tensors, such as net." in said, said
+
+
+def released_checkpoints(call):
+    """The first attempt runs the code of 0.5.0, which is in $RELEASE."""
+    release = os.environ["RELEASE"]
+
+    def script(seed=None, base=1):
+        if seed:
+            torch.manual_seed(seed)
+        net = Net()
+        net.layer.bias.data.fill_(base)
+        net.normed = torch.nn.utils.parametrizations.weight_norm(torch.nn.Conv1d(16, 16, 3))
+        net.spectral = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(16, 16))
+        call(net, rows(3))
+
+    def vit():
+        torch.manual_seed(0)
+        architecture("vit")
+
+    for each in (script, partial(script, 7), *([vit] if call is train else [])):
+        has_resumed, said = outcome(each, release=release)
+        assert has_resumed, said
+    assert [run(script, **each).steps for each in ({"release": release, "term": 2}, {"term": 3}, {})] == [2, 3, 7]
+    for change in ({"seed": 8}, {"seed": 7, "base": 2}):
+        shutil.rmtree("out")
+        run(partial(script, 7), term=2, release=release)
+        assert "the initial weights differ" in run(partial(script, **change), term=1).said
 
 
 def unchanged_torch(call):
