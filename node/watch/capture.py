@@ -12,7 +12,7 @@ import os
 import stat
 import time
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -29,6 +29,7 @@ from node.watch.databases import Database, Databases
 from node.watch.deferral import CHANGING, NAME_TOO_LONG, OPEN, PACED, Deferred
 from node.watch.file_store import RECENT_NS, SECOND_NS, FileStore, SourceFile
 from node.watch.lags import WatchedLags
+from node.watch.moment import Moment
 from node.watch.pacing import Pacing
 from node.watch.parts import Parts
 from node.watch.paths import name_of
@@ -45,6 +46,8 @@ from storage.snapshots.entries import Entry, path_problem
 from storage.snapshots.listing import Listing
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from storage.snapshots.stamps import stamp_of
+
+ALWAYS_REREAD_BYTES = 64 << 20  # of a continuous file that changes in place
 
 
 class Captured(NamedTuple):
@@ -90,6 +93,20 @@ class Capture:
         self.lags = WatchedLags()
         self.save_gate = SaveGate(access.root)
         self.continuous: set[str] = set()  # as `spore run` has recorded them
+        self.moment = Moment(access.root, listing)
+
+    @property
+    def live(self) -> set[str]:
+        """The open logs, databases and continuous files."""
+        return {*self.continuous, *self.pacing.next_copy_at}
+
+    def unread_tails(self) -> dict[str, int]:
+        """Return the sizes of the files that any snapshot must read. A large mapped file accompanies only a save."""
+        sizes = self.moment.unread()
+        for path in self.continuous & sizes.keys():
+            if sizes[path] == self._listing.size_of(path) > ALWAYS_REREAD_BYTES:
+                del sizes[path]
+        return sizes
 
     def begin_update(self, settings: Settings, lost_parts: Collection[int]) -> None:
         """Apply the settings of the next update. No entry that it produces will use one of the lost parts."""
@@ -100,6 +117,7 @@ class Capture:
 
     def end_update(self, pending: Collection[str]) -> None:
         """Free the state of the files and databases that are no longer written, so that memory stays bounded."""
+        self.moment.clear()
         self.pacing.forget_idle(pending)
         self.databases.keep_only(self.pacing.next_copy_at)
         self.files.limit_memory()
@@ -118,7 +136,9 @@ class Capture:
             except OSError as error:
                 if error.errno != errno.ELOOP:
                     raise
-                return _read_symlink(folder_fd, path)
+                link = _read_symlink(folder_fd, path)
+                self.moment.note_read(path, link.entry.mtime_ns)
+                return link
             try:
                 status = os.fstat(fd)
                 if not stat.S_ISREG(status.st_mode):
@@ -148,6 +168,9 @@ class Capture:
             entry = self.databases.store(database, self.files.reusable_entry(path), settings.urgent, settings.stop)
         except SnapshotError:
             raise Deferred(self.databases.trouble(path), settings.live_seconds) from None
+        for suffix in ("", "-wal"):
+            with suppress(OSError):
+                self.moment.note_read(path, os.lstat(name_of(path) + suffix, dir_fd=database.folder_fd).st_mtime_ns)
         self.lags.databases[path].copied_hash = entry.text
         if is_paced and self.databases.is_followed(path):
             self.pacing.note_followed(path, entry.size, began, time.thread_time() - cpu_began, settings)
@@ -174,13 +197,16 @@ class Capture:
             return self._read_log(file, old, age_ns, is_checked)
         if self._is_continuous(file):
             self.pacing.begin_copy(path, status.st_size, OPEN if file.has_writer else PACED, self.settings)
-            entry = self.files.store_continuous(file)
+            tail = self.moment.rewound(file, old)
+            entry = self.files.store_continuous(tail)
+            self.moment.note_tail(tail)
             return Captured(entry, may_be_torn=file.has_writer, had_writer=file.has_writer, is_continuous=True)
         if file.has_writer:
             return self._read_open_file(file, old)
         if is_checked:
             return self._read_closed_file(file, old, _UNCHECKED, was_written_recently)
         self._require_settled(file, age_ns)
+        self.moment.postpone_if_later(path, status)
         return self._read_closed_file(file, old, self._check_format(file), was_written_recently)
 
     def _has_only_new_stamp(self, fd: int, old: Entry, status: os.stat_result) -> bool:
@@ -228,7 +254,9 @@ class Capture:
             self.pacing.begin_copy(file.path, size, PACED, self.settings)
         elif not is_checked:
             self._require_settled(file, age_ns)
-        entry = self.files.store(file, may_grow=True)
+        tail = self.moment.rewound(file, old)
+        entry = self.files.store(tail, may_grow=True)
+        self.moment.note_tail(tail)
         return Captured(entry, had_writer=file.has_writer)
 
     def _read_open_file(self, file: SourceFile, old: Entry | None) -> Captured:
@@ -244,6 +272,7 @@ class Capture:
         if path.endswith(SAVE_ENDINGS) or path in self._listing.index.checkpoints:
             raise Deferred(OPEN, 1.0)
         self.pacing.begin_copy(path, file.status.st_size, OPEN, self.settings)
+        self.moment.note_read(path, time.time_ns())
         if self._is_finished_version(old):
             entry = self.files.store_beside(file, self.path_of_copy(path))
             return Captured(entry, may_be_torn=True, had_writer=True, copy_of=path)
@@ -265,6 +294,7 @@ class Capture:
         if is_save:
             self.files.next_save.note_save(file.status.st_size)  # so that disk space stays free for the next one
         entry = self.files.store(file)
+        self.moment.note_read(file.path, file.status.st_ctime_ns)
         may_be_unclosed = was_written_recently and check.integrity is not _Integrity.WHOLE
         return Captured(entry, is_incomplete=is_abandoned, is_save=is_save, may_be_unclosed=may_be_unclosed)
 

@@ -51,7 +51,6 @@ class ChangeReader:
         self._update = staging.update
         self._longest_read_seconds = 0.0
         self._staged_saves: list[str] = []
-        self._read_paths: set[str] = set()  # the single files that were staged
 
     def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
         """List the new and changed directories outside checkpoints. This comes first, as entries need their parent."""
@@ -269,7 +268,6 @@ class ChangeReader:
         """Stage one file as its own batch."""
         self._check_time()
         self._staging.add(Batch([self._capture_file(folder_fd, path, database_stamp)]))
-        self._read_paths.add(path)
 
     def _capture_file(self, folder_fd: int, path: str, database_stamp: int = 0) -> Captured:
         """Read a file outside checkpoint directories. Raises Deferred if a killed command left it unclosed."""

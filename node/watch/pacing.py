@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from node.watch.deferral import OPEN, Deferred
@@ -14,6 +14,7 @@ from protocol.errors import Reason
 
 OPEN_SECONDS = 30.0  # a file that stays open for longer is copied as it is, unless it is a checkpoint
 BYTES_PER_SECOND = 10_000_000  # the average rate at which one open file is reread
+EARLY_BYTES_MAX = 16 << 20  # that a run's snapshot rereads before they are due; within that rate at one per 3 s
 FOLLOWED_BYTES_MIN = 16 << 20  # a smaller database, such as one of metrics, is paced like a log
 FOLLOWED_SPEEDUP = 4  # a larger one is copied up to this many times as often
 COST_FACTOR = 3  # such copies take at most a third of a core together
@@ -77,9 +78,20 @@ class Pacing:
         self.next_copy_at[path] = began + interval
         self.followed_due_at = min(self.followed_due_at, began + interval)
 
+    def align(self, sizes: Mapping[str, int]) -> float:
+        """Return the seconds until files that must be copied together are affordable, and make none due before that."""
+        now = time.monotonic()
+        early = [path for path in sizes if self.next_copy_at.get(path, now) > now]
+        if sum(sizes[path] for path in early) <= EARLY_BYTES_MAX:
+            return 0.0
+        due_at = max(self.next_copy_at[path] for path in early)
+        self.next_copy_at.update(dict.fromkeys(sizes.keys() & self.next_copy_at.keys(), due_at))
+        return due_at - now
+
     def make_due(self, path: str) -> None:
         """Allow the next copy of a file at once."""
-        self.next_copy_at[path] = time.monotonic()
+        if path in self.next_copy_at:
+            self.next_copy_at[path] = time.monotonic()
         self._failed_reads.pop(path, None)
 
     def has_failed(self, path: str) -> bool:

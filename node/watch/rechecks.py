@@ -41,6 +41,7 @@ class Rechecks:
         self.read_events: Callable[[], object] = lambda: None
         self.has_events = False  # inotify reports every close of a writer
         self.opened: set[str] = set()  # by the last `mark_outdated`
+        self.written: set[str] = set()  # the files that the last `mark_outdated` suspected of a write
         self._suspects: set[str] = set()  # files that had an event since they were last compared
         self._missed_events = True  # also while the agent was not running
 
@@ -64,6 +65,7 @@ class Rechecks:
             if self._test_file(path, open_file_test):
                 outdated.add(path)
         suspects = self._take_suspects(is_full, is_safety_check)
+        self.written = suspects
         for path in sorted(suspects - outdated):
             if stop():
                 self._suspects |= suspects

@@ -1,7 +1,7 @@
 """Reads the changes in a run's directory so that each snapshot is one moment of the run.
 
 A save enters the listing whole or not at all. Until then its predecessor stays listed, and no listed file names it. The
-files that the command keeps writing are read after each save, so none of them is older than the save.
+files that the command keeps writing are read last, so none of them is older than another file of the snapshot.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, read_whole
 from node.ingest.checkpoints.frameworks import Framework
+from node.ingest.checkpoints.names import is_log_in_checkpoint
 from node.watch.capture import Captured
 from node.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
 from node.watch.checkpoint_globs import matches
@@ -26,7 +27,7 @@ from node.watch.paths import is_within, name_of, parent_of, with_parents
 from node.watch.readiness import QuietTimes
 from node.watch.save_gate import was_written_last
 from node.watch.save_names import is_report, numbers_in, pattern_of, resembles_pointer, resembles_save
-from node.watch.saves import Save, SaveFinder
+from node.watch.saves import COUNTER_BYTES_MAX, Save, SaveFinder
 from node.watch.scan import Changes, FolderChanges
 from node.watch.staging import Batch
 from node.watch.unclosed import NOTICE_SECONDS, PAUSE_SECONDS, UnclosedFiles
@@ -34,8 +35,8 @@ from protocol.errors import Code, Reason
 from storage.snapshots.listing import joined
 
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
-ALWAYS_REREAD_BYTES = 64 << 20  # a larger continuous file is not read again for files that do not resemble a save
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
+TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
 
 
 class RunReader(ChangeReader):
@@ -112,6 +113,9 @@ class RunReader(ChangeReader):
     def list_folders(self, folders: Mapping[str, FolderChanges]) -> None:
         """Find the saves first, because the directory of a save is listed only with its files."""
         self._capture.save_gate.begin_update()
+        for folder, found in folders.items():
+            if found.removed or folder not in self._listing.folders:  # either may say that an item is done
+                self._capture.moment.note_read(folder, self._mtime_ns(folder))
         self._saves = self._finder.saves_in(folders, self._update.checkpoints)
         of_saves = {entry.path for save in self._saves for entry in save.folders}
         super().list_folders({folder: found for folder, found in folders.items() if folder not in of_saves})
@@ -130,6 +134,7 @@ class RunReader(ChangeReader):
             changed = [name for name in found.changed if joined(folder, name) not in of_saves]
             remaining[folder] = replace(found, changed=changed)
         removed = super().read_folders(remaining)
+        self.finish()
         self._staging.flush()
         return self._without_predecessors(removed)
 
@@ -220,24 +225,53 @@ class RunReader(ChangeReader):
         return until_ns
 
     def finish(self) -> None:
-        """After a save, read the open logs, databases and continuous files, whether or not they are due."""
-        if not self._staged_saves:
-            return
+        """If the update has read anything, read the logs, databases and continuous files, even if they are not due."""
         capture = self._capture
-        pending = self._update.pending
+        moment = capture.moment
+        if not moment.read_sizes:
+            return
         globs = self._settings.checkpoint_globs
         is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
+        self._find_continuous(is_checkpoint)
+        dropped = set(self._pending_saves())
+        for path in capture.live:
+            if not dropped.isdisjoint(("", *with_parents(path))):
+                moment.read_sizes.pop(path, None)
+        deadline = self._deadline
+        self._deadline = float("inf")
+        for _ in range(TAIL_ROUNDS):
+            moment.renew(capture.live)
+            sizes = moment.unread() if is_checkpoint else capture.unread_tails()
+            self._read_now({path for path, size in sizes.items() if not self._may_be_state(path, size)})
+        self._deadline = deadline
+
+    def _may_be_state(self, path: str, size: int) -> bool:
+        """Whether a closed file with a log's name may belong to a save, and must be read only with that."""
+        if path in self._capture.continuous or self._capture.pacing.is_tracked(path):
+            return False
+        tops = {"", *with_parents(path)}
+        is_in_checkpoint = tops & self._update.checkpoints or tops & self._listing.index.checkpoints.keys()
+        if is_in_checkpoint:
+            return not is_log_in_checkpoint(path)
+        return size <= COUNTER_BYTES_MAX or resembles_pointer(path)
+
+    def _find_continuous(self, is_checkpoint: bool) -> None:
+        """Add the open files that have just turned out to be continuous."""
+        capture = self._capture
+        pending = self._update.pending
         open_files = {path for path, why in pending.items() if why is OPEN} - capture.continuous
         if is_checkpoint:  # a new file that belongs to no save displaces nothing
             capture.continuous |= {
                 path for path in open_files - {*self._pending_saves()} if not self._listing.get(path)
             }
         if open_files - capture.continuous:
-            time.sleep(NOTICE_SECONDS)  # `spore run` learns from this save that a file is continuous
+            time.sleep(NOTICE_SECONDS)  # `spore run` needs this long to record a file as continuous
             capture.continuous |= UnclosedFiles.read(self._access.root).continuous()
-        paths = {*capture.continuous, *capture.pacing.next_copy_at} - self._read_paths
+
+    def _read_now(self, paths: Collection[str]) -> None:
+        """Stage those of some files that differ from the listing. One that changes during its read is tried again."""
+        pending = self._update.pending
         changes = self._scanner.scan(dict.fromkeys(map(parent_of, paths), False))
-        self._deadline = float("inf")
         for folder, found in changes.folders.items():
             names = [name for name in found.changed if joined(folder, name) in paths]
             if not names or folder not in self._listing.folders:
@@ -245,6 +279,6 @@ class RunReader(ChangeReader):
             for name in names:
                 path = joined(folder, name)
                 pending.pop(path, None)
-                if is_checkpoint or self._listing.size_of(path) <= ALWAYS_REREAD_BYTES:
-                    capture.pacing.make_due(path)
+                self._capture.pacing.make_due(path)
             super().read_folders({folder: replace(found, changed=names)})
+        self._capture.moment.note_tried(path for path in paths if pending.get(path) is not CHANGING)

@@ -113,7 +113,7 @@ class Snapshotter:
             with self._access.opened() as status:
                 update.trouble = self.root.trouble(status)
                 if not update.trouble:
-                    unclosed = self._scan_and_read(hints, only_for_checkpoints, self.root.is_replaced(status))
+                    unclosed = self._read_one_moment(hints, only_for_checkpoints, self.root.is_replaced(status))
                     self._reconcile_index(status, unclosed)
                     self._record_unreadable(unreadable_before)
         except OSError as error:
@@ -142,6 +142,20 @@ class Snapshotter:
         hints.update(dict.fromkeys(self._former.kept_since, True))  # it has deletions that were not applied
         return hints
 
+    def _read_one_moment(self, hints: Hints, only_for_checkpoints: bool, is_root_replaced: bool) -> UnclosedFiles:
+        """Scan and read, and do so again if files keep appearing that the logs may already name."""
+        update = self._update
+        moment = self.capture.moment
+        files_before = self.listing.files
+        unclosed = self._scan_and_read(hints, only_for_checkpoints, is_root_replaced)
+        must_end = update.saved or update.partial or update.trouble or self.capture.settings.urgent
+        if must_end or not moment.is_after_scan or self.listing.files <= files_before:
+            return unclosed
+        hints = dict.fromkeys(map(parent_of, moment.read_sizes), False) | self.rescans()
+        moment.clear()
+        update.pending.clear()
+        return self._scan_and_read(hints, False, is_root_replaced)
+
     def _scan_and_read(self, hints: Hints, only_for_checkpoints: bool, is_root_replaced: bool) -> UnclosedFiles:
         """Find the changes and enter them into the listing. Return the unclosed files as they were last read.
 
@@ -154,8 +168,10 @@ class Snapshotter:
         work = self._split(changes)
         self._former.review(work.checkpoints, work.folders, update, settings)
         update.checkpoints.update(work.checkpoints)
-        if only_for_checkpoints and not work.may_have_save(settings):
-            self._defer_all(work, QUEUED)
+        is_needed_now = settings.urgent or self.lost.numbers
+        wait_seconds = 0.0 if is_needed_now else self.capture.pacing.align(self.capture.unread_tails())
+        if (only_for_checkpoints or wait_seconds) and not work.may_have_save(settings):
+            self._defer_all(work, QUEUED, wait_seconds or 2.0)
             return unclosed
         staging = Staging(
             self._access.root,
@@ -189,15 +205,19 @@ class Snapshotter:
         """
         update = self._update
         is_full = hints.get("", False)
+        moment = self.capture.moment
+        if settings.is_attempt:
+            moment.begin(self.capture.live, settings.urgent)
         outdated_folders = self.rechecks.mark_outdated(is_full, settings.urgent, settings.stop)
         update.opened |= self.rechecks.opened  # so that these reads do not count as the command's
         began = time.monotonic()
-        continuous_folders = map(parent_of, self.capture.continuous)  # writing to an open file causes no event
-        changes = self.scanner.scan({**dict.fromkeys((*outdated_folders, *continuous_folders), False), **hints})
+        # Writing to an open file causes no event, and the events just before the moment are not among the hints.
+        written_folders = map(parent_of, (*self.capture.continuous, *moment.unread(), *self.rechecks.written))
+        changes = self.scanner.scan({**dict.fromkeys((*outdated_folders, *written_folders), False), **hints})
         unclosed = UnclosedFiles.read(self._access.root)
         self.capture.continuous = unclosed.continuous() if settings.is_attempt else set()
         self._unfinished_copies.keep_listed(changes)
-        update.scan_seconds = time.monotonic() - began
+        update.scan_seconds += time.monotonic() - began
         for path, why in changes.unreadable.items():
             update.defer(path, why, 10.0)
         return changes, unclosed
@@ -233,7 +253,6 @@ class Snapshotter:
             reader.finish()
             staging.flush()
             raise
-        reader.finish()
         staging.flush()
         self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)
         self.outside_links.forget_unlisted(self.listing)
@@ -241,13 +260,13 @@ class Snapshotter:
         reader.relocate(self._parts_to_replace(staging.settings.urgent))
         staging.flush()
 
-    def _defer_all(self, work: _Work, why: Reason) -> None:
+    def _defer_all(self, work: _Work, why: Reason, seconds: float = 2.0) -> None:
         """Report all checkpoints and directories with changes as pending, because they were not or not all read.
 
         An update that only ran out of time is continued at once.
         """
         update = self._update
-        retry_seconds = 0.0 if why is QUEUED and update.partial else 2.0
+        retry_seconds = 0.0 if why is QUEUED and update.partial else seconds
         for path in work.checkpoints:
             update.defer(path, why, retry_seconds)
         for folder, found in work.folders.items():
@@ -256,7 +275,7 @@ class Snapshotter:
         for folder, found in work.folders.items():
             is_new = found.entry is not None and folder not in self.listing.folders
             if is_new:
-                update.defer(folder, why, 2.0)
+                update.defer(folder, why, seconds)
 
     def _parts_to_replace(self, is_urgent: bool) -> set[int]:
         """Return the lost parts, and some packs that are mostly garbage or are small and numerous.

@@ -7,7 +7,7 @@ be one moment of the program too, because the machine could have vanished then.
 import shutil
 import subprocess
 from ast import literal_eval
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -20,7 +20,7 @@ from tests.support.pods import Pod, public_directory
 from tests.support.rented import Machine, token_of
 from tests.tools.built_bundle import built_bundle
 from tests.trainers import generated
-from tests.trainers.generated import LAST_WHOLE_STEP, MIXED_SEEDS, STEPS, Program
+from tests.trainers.generated import LAST_WHOLE_STEP, MIXED_SEEDS, ORDERED_SEEDS, STEPS, BatchJob, Program
 
 EXIT_CODES = {"sigterm": 75, "sigkill": 137, "exception": 1}
 SITUATIONS = [
@@ -29,6 +29,8 @@ SITUATIONS = [
 ]
 SEEDS_IN_CI = len(SITUATIONS)
 LONG_SEEDS = sampled(range(SEEDS_IN_CI, MIXED_SEEDS.stop))
+ORDERED_SEED_IN_CI = 224  # an open file of results, and a list that is reopened for each item
+SNAPSHOTS_SEEN = 3  # of each attempt of a batch job
 QUOTA_BYTES = 2_000_000  # a program writes up to 700 kB
 
 
@@ -114,3 +116,33 @@ def test_a_generated_program_continues_from_its_last_whole_save(fleet, host, new
         assert int(start) == LAST_WHOLE_STEP
         assert without_sidecars(literal_eval(seen)) == without_sidecars(expected)
         assert has_step(fleet, name, seed, tmp_path / "seen", STEPS)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        ORDERED_SEED_IN_CI,
+        *(pytest.param(seed, marks=pytest.mark.soak) for seed in sampled(ORDERED_SEEDS) if seed != ORDERED_SEED_IN_CI),
+    ],
+)
+def test_a_batch_job_that_loses_its_machines_has_a_result_for_each_item_that_is_done(fleet, tmp_path, seed):
+    name = f"batch{seed}"
+    seen = tmp_path / "seen"
+    done = 0
+
+    def later_count():
+        shutil.rmtree(seen, ignore_errors=True)
+        with suppress(CommandError):  # there is no snapshot yet
+            restore(fleet.nodes["keeper"].folder, name, seen)
+            count = len(BatchJob(seed, seen).load())
+            return count if count > done else None
+        return None
+
+    for attempt in range(2):  # the second appends to restored files
+        with Machine(tmp_path / "disk").join(token_of(fleet), f"{name}-{attempt}") as machine:
+            machine.start(name, [*machine.script(generated.__file__), seed, machine.outputs, "vanish"])
+            assert int(machine.heard(r"continuing from (\d+)")[1]) >= done
+            for _ in range(SNAPSHOTS_SEEN):
+                done = fleet.until(later_count, "a later snapshot is stored")
+            machine.destroy()
+    later_count()

@@ -1,9 +1,11 @@
 """A program whose way of saving is drawn from a seed. It finds its own saves, and fails on any inconsistent state.
 
 Usage: generated.py SEED DIRECTORY [ENDING]. With an ending, it waits for the file `go-STEP` beside the directory after
-each save, and is interrupted in its third step.
+each save, and is interrupted in its third step. The seeds in ORDERED_SEEDS make a batch job instead, which with an
+ending never finishes.
 """
 
+import itertools
 import mmap
 import os
 import pickle
@@ -21,6 +23,10 @@ LAST_WHOLE_STEP = 2
 FRAME_BYTES = 70_000
 HEADER_BYTES = 8
 MIXED_SEEDS = range(140, 196)  # their saves have a new numbered file and an overwritten one
+ORDERED_SEEDS = range(200, 228)  # each pair of RESULTS and NOTES
+RESULTS = ("open results.jsonl", "reopened results.csv", "open answers.raw", "files")
+QUEUE_ITEMS = 2_000  # files, each of which is deleted when its item is done
+NOTES = ("reopened done.txt", "open done.log", "reopened done.lst", "counter", "markers", "queue", "database")
 
 
 class Program:
@@ -186,5 +192,78 @@ class Program:
                 self.wait(f"go-{step}")
 
 
+class BatchJob:
+    """Stores each item's result, and only then notes in another file that the item is done."""
+
+    def __init__(self, seed, top, ending=""):
+        choose = random.Random(seed).choice
+        self.top = Path(top)
+        self.ending = ending
+        self.results = RESULTS[seed % len(RESULTS)]
+        self.notes = NOTES[seed % len(NOTES)]
+        self.result_folder = self.top / choose(["", "a", "z"])
+        self.note_folder = self.top / choose(["", "m"])
+        self.pause = 0.05 if self.results == "files" or self.notes == "queue" else choose([0.002, 0.05])
+        self.open_files = {}
+
+    def __repr__(self):
+        return repr(vars(self))
+
+    def write(self, way, folder, item):
+        mode, _, name = way.partition(" ")
+        if name:
+            file = self.open_files.get(name) or (folder / name).open("ab", buffering=0)
+            file.write(b"%11d\n" % item)
+            if mode == "open":
+                self.open_files[name] = file
+            else:
+                file.close()
+        elif way == "counter":
+            (folder / "position.tmp").write_text(str(item + 1))
+            (folder / "position.tmp").rename(folder / "position.json")
+        elif way == "queue":
+            (folder / f"{item}.queue").unlink(missing_ok=True)
+        elif way == "database":
+            if way not in self.open_files:
+                self.open_files[way] = sqlite3.connect(folder / "done.db", isolation_level=None)
+                self.open_files[way].execute("PRAGMA journal_mode=WAL")
+            self.open_files[way].execute(f"PRAGMA user_version={item + 1}")
+        else:
+            (folder / f"{item}.{way}").write_text("yes")
+
+    def read(self, way, folder):
+        name = way.partition(" ")[2]
+        if name:
+            return {int(word) for path in folder.glob(name) for word in path.read_bytes().split()}
+        if way == "counter":
+            return {item for path in folder.glob("position.json") for item in range(int(path.read_text()))}
+        for path in folder.glob("done.db") if way == "database" else ():
+            with closing(sqlite3.connect(path)) as database:
+                return set(range(database.execute("PRAGMA user_version").fetchone()[0]))
+        items = {int(path.stem) for path in folder.glob(f"*.{way}")}
+        return set(range(min(items, default=0))) if way == "queue" else items
+
+    def load(self):
+        """Return the items that are done. Each must have its result."""
+        done = self.read(self.notes, self.note_folder)
+        missing = done - self.read(self.results, self.result_folder)
+        assert not missing, f"{sorted(missing)} are done, but have no result: {self}"
+        return done
+
+    def run(self):
+        self.result_folder.mkdir(exist_ok=True)
+        self.note_folder.mkdir(exist_ok=True)
+        if self.notes == "queue" and not any(self.note_folder.glob("*.queue")):
+            for item in range(QUEUE_ITEMS):
+                (self.note_folder / f"{item}.queue").touch()
+        start = max(self.load(), default=-1) + 1
+        print("continuing from", start, flush=True)
+        for item in itertools.count(start) if self.ending else [start]:
+            self.write(self.results, self.result_folder, item)
+            self.write(self.notes, self.note_folder, item)
+            time.sleep(self.pause)
+
+
 if __name__ == "__main__":
-    Program(int(sys.argv[1]), *sys.argv[2:]).run()
+    kind = BatchJob if int(sys.argv[1]) in ORDERED_SEEDS else Program
+    kind(int(sys.argv[1]), *sys.argv[2:]).run()

@@ -8,8 +8,9 @@ import time
 import pytest
 
 from node.restore.interrupted import interrupted_save
-from node.watch import continuous, deltas, snapshotter
+from node.watch import continuous, deltas, pacing, snapshotter
 from node.watch.checkpoints import checkpoints_in
+from node.watch.content import store_tail
 from node.watch.settings import Settings
 from node.watch.unclosed import PAUSE_SECONDS, Mark, record_unclosed
 from protocol.runs.local_files import Attempt
@@ -18,6 +19,7 @@ from tests.support.snapshots import Watched
 from tests.support.trees import write
 
 OLD, NEW = b"\1" * 5000, b"\2" * 5000
+LINE = b"x" * 50 + b"\n"
 HAND_WRITTEN = ("pytorch_model.bin", "training_args.bin", "optimizer.pt")
 
 
@@ -197,6 +199,65 @@ def test_an_open_file_is_read_with_a_save_although_it_is_not_due(run, name, save
         write(run.top / save, NEW)
         run.update()
         assert run.files() == {name: b"\0\n2\n", save: NEW}
+
+
+def append(path):
+    with path.open("ab") as file:
+        file.write(LINE)
+
+
+@pytest.mark.parametrize("note", ["done.txt", "item.done", "item/"])
+def test_any_snapshot_has_the_tail_of_a_log_that_was_opened_without_an_event(run, note):
+    results = write(run.top / "out/results.jsonl", LINE)
+    run.update()
+    with results.open("ab", buffering=0) as file:
+        for count in (2, 3):
+            file.write(LINE)
+            path = run.top / f"{count}{note}"
+            path.mkdir() if note.endswith("/") else write(path, LINE)
+            run.snapshot({"": False}, settings=Settings(0, 3600, 0, is_supervised=True, is_attempt=True))
+            assert run.files()["out/results.jsonl"] == LINE * count
+
+
+@pytest.mark.parametrize("has_item_files", [False, True])
+def test_files_that_grow_during_an_update_are_stored_as_they_were_at_one_moment(run, monkeypatch, has_item_files):
+    logs = [write(run.top / name, LINE) for name in ("a.jsonl", "b.txt")]
+    run.update()
+
+    def do_item():
+        if has_item_files:
+            write(run.top / f"{logs[0].stat().st_size}.png", NEW)
+        for log in logs:
+            append(log)
+
+    monkeypatch.setattr("node.watch.content.store_tail", lambda *arguments: do_item() or store_tail(*arguments))
+    do_item()
+    run.update()
+    files = run.files()
+    assert files.pop("a.jsonl") == files.pop("b.txt") == LINE * 2
+    assert len(files) == has_item_files
+
+
+def test_a_log_that_is_rewritten_after_the_moment_is_not_cut(run, monkeypatch):
+    write(run.top / "table.csv", LINE)
+    run.update()
+    write(run.top / "table.csv", LINE * 2)
+    monkeypatch.setattr(run.snapshotter.rechecks, "read_events", lambda: write(run.top / "table.csv", NEW))
+    run.update()
+    assert run.files() == {"table.csv": NEW}
+
+
+def test_a_large_log_delays_other_files_but_no_save(run, monkeypatch):
+    monkeypatch.setattr(pacing, "EARLY_BYTES_MAX", len(LINE))
+    with write(run.top / "results.jsonl", LINE).open("ab", buffering=0) as file:
+        run.update()
+        file.write(LINE)
+        write(run.top / "done.txt", LINE)
+        assert run.update().pending
+        assert run.files() == {"results.jsonl": LINE}
+        write(run.top / "state.chk", NEW)
+        run.update()
+        assert run.files() == {"results.jsonl": LINE * 2, "done.txt": LINE, "state.chk": NEW}
 
 
 def test_a_new_open_file_accompanies_a_save_before_it_is_recorded_as_continuous(run):
