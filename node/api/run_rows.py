@@ -43,6 +43,8 @@ def attempt_facts(attempt: Attempt, user: int) -> AttemptRow:
         "first_step": attempt.first_step,
         "last_step": attempt.last_step,
         "lost_seconds": attempt.lost_ms / 1000,
+        "edited": attempt.edited,
+        "started_over": attempt.started_over,
         "saves": [
             {"step": save.step, "time": save.saved_ms / 1000, "durable_time": _seconds(save.durable_ms)}
             for save in attempt.saves

@@ -639,6 +639,16 @@ ROUTES: Mapping[str, Route] = {
         },
         takes_user=True,
     ),
+    # Records how the command has continued, for `spore runs` and the alerts.
+    "run_resumption": Route(
+        "runs",
+        {
+            "run": _TEXT,
+            "token": _TEXT,  # as given to `run_begin`
+            "edited": _WORD,  # the names of the source files that have changed since its checkpoint
+            "started_over": _FLAG,  # it repeats the work of a checkpoint
+        },
+    ),
     # Compares a run's saves with the uplink, the holders' space and the quota.
     "run_fit": Route(
         "runs",

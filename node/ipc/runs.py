@@ -30,3 +30,8 @@ def require_lease_name(name: str) -> str:
     run, _, seat = name.partition(SEAT)
     require_run_name(run if re.fullmatch(r"[0-9a-f]{1,16}", seat) else name)
     return name
+
+
+def resumed_after_edits(files: str) -> str:
+    """Word the notice of `spore run` and `spore runs` about a model that two versions of the code have trained."""
+    return f"resumed a checkpoint from before the edits to {files}; to start over, use a new --name and an empty --dir"

@@ -290,7 +290,10 @@ class _Attempt:
         self.outcome = outcome.outcome_after_flush(ending)
         has_watch = bool(held.watches.names)
         state = self.outcome.state
-        say(outcome.closing_message(options, state, observer.coverage, deleted, has_watch, left_out, self._durability))
+        message = outcome.closing_message(
+            options, state, observer.coverage, deleted, has_watch, left_out, self._durability
+        )
+        say(message + observer.report.closing_remark)
         return self.outcome.exit_code
 
     def _deliberately_deleted(self, ending: Ending, observer: Observer) -> list[Path]:

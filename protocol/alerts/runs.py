@@ -14,7 +14,7 @@ from protocol.alerts.values import (
     printable,
 )
 from protocol.run_states import FAILED, FINISHED, INTERRUPTED, PREEMPTED, RUNNING, UNSAFE
-from protocol.runs.health import Protection, RunHealth
+from protocol.runs.health import STARTED_OVER, Protection, RunHealth
 from protocol.values import NodeId
 
 _ENDINGS = {FINISHED: Event.RUN_FINISHED, FAILED: Event.RUN_FAILED, UNSAFE: Event.RUN_UNSAFE}
@@ -40,6 +40,10 @@ def observe(run: RunHealth, thresholds: Thresholds, since_ms: int, now_ms: int, 
     if run.state not in (RUNNING, FINISHED):
         found.undecided |= {(event, name) for event in _PROBLEMS}
     _observe_endings(run, since_ms, found)
+    restarts = [each for each in run.attempts if each.started_over and (each.ended_ms or now_ms) >= since_ms]
+    for attempt in restarts[-KEPT_MAX:]:  # it may have caught up or ended since the last observation
+        message = f"{name} went backwards, because {STARTED_OVER}"
+        found.past.append(new_alert(Event.RUN_WENT_BACKWARDS, name, message, attempt.token))
     if run.went_backwards:
         found.add(Event.RUN_WENT_BACKWARDS, name, f"{name} went backwards, because {run.went_backwards}", run.token)
     elif run.is_durable_behind:

@@ -27,6 +27,7 @@ SLOW_MS = 60_000  # a save may wait this long although the next one exists, beca
 UPLOAD_MS_MAX = 3_600_000  # no change should wait longer, however rarely the run saves
 STALL_MS_MIN, STALL_INTERVALS = 600_000, 3  # an evaluation may delay a save
 RECENT_MS = 24 * 3600 * 1000  # an ended run counts in `status` for this long
+STARTED_OVER = "its training started over; `spore logs` has the reason"
 LOST_COPIES = Reason(Code.UNDER_REPLICATED, "a node that stores it is down; see `spore risk --cluster`")
 LOST_PARTS = Reason(
     Code.LOST, "some of its files are damaged, or on a disk that is gone; `spore restore` returns the intact ones"
@@ -56,6 +57,8 @@ class Attempt:
     last_step: int | None
     lost_ms: int
     saves: tuple[Point, ...]
+    edited: str = ""
+    started_over: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +259,7 @@ def _has_stopped_saving(report: Report, now_ms: int) -> bool:
 
 
 def _regression(view: StreamView, run: str, current: Checkpoint | None, report: Report | None) -> str:
-    """Describe a protected snapshot that the run has not caught up with, or return ""."""
+    """Describe a protected snapshot or a declined checkpoint that the run has not caught up with, or return ""."""
     stream = stream_of(run)
     for hold in view.retirements.holds_below(stream):
         if hold.cause not in (Cause.STEP_FELL, Cause.NOT_RESUMED) or not hold.is_active(view.ctx.now_ms):
@@ -274,7 +277,11 @@ def _regression(view: StreamView, run: str, current: Checkpoint | None, report: 
                 return f"{explanation(hold.cause)}: it is at step {current.step}, and step {step} is protected"
         elif is_recent_hold:
             return f"{explanation(hold.cause)}; the snapshot before that is protected"
-    return ""
+    if report is None or not report.started_over or report.state == FINISHED:
+        return ""
+    has_caught_up = current is not None and (current.step or 0) > (report.resumed_step or 0)
+    is_old = view.ctx.now_ms - report.started_ms >= PROTECTED_MS
+    return "" if has_caught_up or is_old else STARTED_OVER
 
 
 def _has_climbed_to(report: Report, step: int) -> bool:
@@ -306,6 +313,8 @@ def _attempts(reports: list[Report], lease: Lease, state: str, durable: Checkpoi
                 last_step=report.points[-1].step if report.points else report.resumed_step,
                 lost_ms=0 if ending in (RUNNING, FINISHED) else _lost_ms(report, kept),
                 saves=report.points,
+                edited=report.edited,
+                started_over=report.started_over,
             )
         )
     return tuple(attempts)

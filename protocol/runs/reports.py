@@ -22,6 +22,7 @@ ATTEMPT = "/attempt-"
 ATTEMPTS_MAX = 32  # per run; later attempts reuse the slots, so a crash loop does not grow the manifest
 # The metadata of a record has 2,048 bytes.
 COMMAND_BYTES_MAX, WHY_BYTES_MAX, POINTS_BYTES_MAX = 500, 400, 700
+EDITED_BYTES_MAX = 120
 NUMBER_MAX = 1 << 46  # above any step, size or time in milliseconds, and within the range of dates
 _POINT = re.compile(r"([0-9a-f]{8}),([0-9]{0,14}),([0-9]{1,9}),([0-9]{0,9})")
 _CODES = {str(code): code for code in Code}
@@ -58,6 +59,8 @@ class Report:
     behind_ms: int = 0  # since when a change has waited for its copies; 0 unless that has lasted a while
     waiting: int = 0  # the saves since then
     why: Reason = NO_REASON
+    edited: str = ""  # the source files that had changed since the checkpoint that spore passed to the command
+    started_over: bool = False  # the command repeats the work of a checkpoint that it did not get or read
 
     def point(self, mark: str) -> Point | None:
         for point in self.points:
@@ -84,6 +87,8 @@ class Report:
             "waiting": self.waiting,
             "why": clipped(self.why, WHY_BYTES_MAX),
             "code": str(self.why.code) if self.why else "",
+            "edited": clipped(self.edited, EDITED_BYTES_MAX),
+            "over": 1 if self.started_over else None,
         }
         stated = [(key, value) for key, value in fields.items() if value is not None and value != ""]
         return tuple(
@@ -149,6 +154,8 @@ def report_of(record: Record | None) -> Report | None:
         behind_ms=_number(meta, "behind") or 0,
         waiting=_number(meta, "waiting") or 0,
         why=Reason(_CODES.get(text_in(meta, "code"), Code.UNSPECIFIED), why) if why else NO_REASON,
+        edited=clipped(text_in(meta, "edited"), EDITED_BYTES_MAX),
+        started_over=_number(meta, "over") == 1,
     )
 
 

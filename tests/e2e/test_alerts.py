@@ -19,9 +19,11 @@ from node.pki.certificates import issue
 from node.pki.identity import CA_KEY, Identity, begin_join, install_identity
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, running, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.folders import write_folder
 from tests.support.guests import scope_of
 from tests.support.paths import ROOT
-from tests.support.rented import Machine
+from tests.support.rented import Machine, token_of
+from tests.support.stub_trainer import PROJECT
 from tests.support.webhooks import SECRET, Webhook, write_settings
 
 THRESHOLDS = """
@@ -210,3 +212,24 @@ def test_a_run_in_a_bucket_sends_its_own_alerts_before_it_exits(store: Store, tm
             webhook.refusals.append((503, {}))
             assert machine.run("solo", ["true"], *to) == 0, machine.said()
     assert [each["event"] for each in webhook.received] == ["test", "run_not_continued", "run_finished"]
+
+
+def test_edited_files_are_named_and_only_a_run_that_starts_over_raises_an_alert(tmp_path: Path) -> None:
+    write_folder(tmp_path / "code", PROJECT)
+    with Webhook() as webhook, running({"keeper": {}}) as fleet, Machine(tmp_path / "disk") as machine:
+        write_settings(fleet.nodes["keeper"].folder, f"to: {webhook.url}")
+        machine.join(token_of(fleet), "rented")
+        train = ["env", "-C", tmp_path / "code", sys.executable, "train.py", machine.outputs]
+        assert machine.run("run7", [*train, 6]) == 3
+        (tmp_path / "code/reward.py").write_text("FIXED = True")
+        assert machine.run("run7", [*train, 8]) == 3
+        notice = "resumed a checkpoint from before the edits to reward.py; to start over, use a new --name"
+        assert f"warning: run7 {notice}" in machine.said()
+        assert notice in machine.said().splitlines()[-1]
+        fleet.until(lambda: f"attempt 2 {notice}" in fleet.spore("keeper", "runs", "run7").stdout, "the edit is listed")
+        assert not webhook.about("run_went_backwards", "run7", "firing")
+
+        assert machine.run("run7", [*train, 10, "another rate"]) == 3  # it has caught up at once
+        alerts = fleet.until(lambda: webhook.about("run_went_backwards", "run7", "firing"), "the alert is sent")
+        assert "started over" in alerts[0]["text"]
+        assert "attempt 3 started over" in fleet.spore("keeper", "runs", "run7").stdout

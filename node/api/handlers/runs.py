@@ -180,6 +180,11 @@ class RunsHandler:
             await self.agent.run_monitor.begin(run, token, command_line, checkpoint, user)
         return {}
 
+    async def run_resumption(self, run: str, token: str, edited: str, started_over: bool) -> Empty:
+        """Record that the command has resumed with edited source files, or has started over."""
+        self.agent.run_monitor.note_resumption(require_run_name(run), _token(token), edited, started_over)
+        return {}
+
     async def run_fit(self, run: str, save_bytes: int, interval_seconds: float) -> Fit:
         """Compare a run's saves with what they can use. With `save_bytes`, assume that this node writes such saves."""
         health = None if save_bytes else self.agent.run_monitor.health(require_run_name(run))

@@ -8,6 +8,7 @@ import click
 
 from node.cli.options import ask, command
 from node.cli.stores import locations, opened, store_option
+from node.ipc.runs import resumed_after_edits
 from node.render.text import ago, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table
 
 NAMED_MAX = 3  # nodes for each reason that the trash has nothing
@@ -119,6 +120,10 @@ def _print_run(row: Row) -> None:
         if attempt["command"] not in ("", before):
             print(plain(f"command from attempt {attempt['number']}: {attempt['command']}"))
         before = attempt["command"]
+        if attempt.get("edited"):
+            print(plain(f"attempt {attempt['number']} {resumed_after_edits(attempt['edited'])}"))
+        if attempt.get("started_over"):
+            print(f"attempt {attempt['number']} started over; `spore logs` has the reason")
 
 
 def _reach(name: str, history: Row) -> list[tuple[str, str]]:

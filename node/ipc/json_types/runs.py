@@ -201,6 +201,8 @@ class AttemptRow(TypedDict):
     first_step: int | None
     last_step: int | None
     lost_seconds: float
+    edited: str  # the source files that had changed when spore resumed it, or empty
+    started_over: bool
     saves: list[AttemptSave]  # a sample
 
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from node.ipc.errors import CommandError
 from node.run import EXIT_CANNOT_EXECUTE
@@ -157,6 +158,7 @@ class Execution:
         lease = self.held.ownership.lease_named(options.name)
         if lease is None:
             return
+        observer.report.send = partial(agent.ask_if_supported, "run_resumption", run=lease.run, token=lease.token)
         shown = command_line(options.command) if options.keeps_output else ""
         checkpoint = observer.restored.path if observer.restored else ""
         with suppress(CommandError, TimeoutError):  # it only informs `spore runs` and the alerts

@@ -16,6 +16,7 @@ from node.run.checkpoint import ranking, resume_arguments
 from node.run.checkpoint.environment import CommandFiles
 from node.run.checkpoint.inventory import Checkpoint, Inventory, Scan
 from node.run.command.coverage import Coverage
+from node.run.command.resumption_report import ResumptionReport
 from node.run.command.supervisor import StopRequest
 from node.run.command.verification import Verification
 from node.run.events import Events
@@ -52,6 +53,7 @@ class Observer:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._scan_until_ended, name="observer", daemon=True)
         self.coverage = Coverage(options.folders, is_first_host, say, events)
+        self.report = ResumptionReport(options.name, say)
         self.files = CommandFiles()
         self.restored: Checkpoint | None = None
 
@@ -226,6 +228,7 @@ class Observer:
         stops it. A host's share of a multi-host save is never whole on its own disk, but it counts as a save here.
         """
         if self._verification is None or self.restored is None:
+            self.report.check(self.files.folder, has_ignored_checkpoint=False)
             return
         new_shares = []
         if self._options.launch.hosts > 1:
@@ -234,6 +237,7 @@ class Observer:
         in_root = [each for each in (*saves, *new_shares) if each.root == self.restored.root]
         same_training = [each for each in in_root if is_same_training(each.path, self.restored.path)]
         self._verification.check(same_training, is_last)
+        self.report.check(self.files.folder, self._verification.has_ignored_checkpoint)
         if self._verification.was_read:
             # The read has been seen, so a scan that opens the checkpoint can no longer be mistaken for it.
             self._inventory.allow_opening()

@@ -65,6 +65,7 @@ class Verification:
         self._is_declined = False  # and the agent knows it, so that it gives no warning
         self._first_save: Checkpoint | None = None
         self.continued_series: list[str] = []  # see `protocol.runs.resuming.Descent`
+        self.has_ignored_checkpoint = False  # the command has started over by itself
         self.stop: StopRequest | None = None  # set if the command must not go on
 
     @property
@@ -155,6 +156,7 @@ class Verification:
         self._stop_if_required()
         if auto_resume.has_declined(self._command_files):  # it has told the user why
             return
+        self.has_ignored_checkpoint = True
         restored = self._checkpoint.label
         self._say(
             f"warning: the command saved {save.label} without reading the restored {restored}, so it started over"

@@ -187,6 +187,19 @@ def test_a_run_went_backwards_although_its_directory_still_has_the_higher_step()
     assert not health(run).went_backwards
 
 
+def test_a_run_that_started_over_went_backwards_until_it_passes_its_checkpoint() -> None:
+    first = Attempt(run := Run())
+    first.tracker.note_resumption("", started_over=True)
+    first.saves(500)
+    assert not health(run).attempts[0].started_over
+    second = Attempt(run, token="bbbbbbbb")
+    second.tracker.note_resumption("", started_over=True)
+    second.passes(3)
+    assert "started over" in health(run).went_backwards
+    second.saves(510)
+    assert not health(run).went_backwards
+
+
 def test_each_attempt_has_its_steps_its_end_and_the_time_after_the_save_that_was_continued() -> None:
     first = Attempt(run := Run())
     first.saves(100)
@@ -227,6 +240,7 @@ def test_a_report_fits_into_a_record_and_keeps_its_first_and_its_durable_save(se
     random, now_ms = Random(seed), 1_750_000_000_000
     text = "".join(random.choices("é\x1b\udc80€<a\n", k=3_000))
     tracker = Tracker.begin("run7", [], Progress(), Report(0, "a" * 64, user=2**32, command=text, started_ms=now_ms))
+    tracker.report = replace(tracker.report, edited=text, started_over=True)
     saves: list[Checkpoint] = []
     for number in range(200):
         now_ms += random.randrange(1, 10**7)

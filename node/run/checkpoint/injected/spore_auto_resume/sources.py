@@ -50,6 +50,7 @@ def _checksum(name: str) -> int | None:
 
 def loaded() -> dict[str, int | None]:
     """Return the checksums of the files that this process and its workers have loaded so far."""
+    note(getattr(sys.modules["__main__"], "__file__", ""))  # a spawned process runs it without an import
     with suppress(OSError), open(f"{_WORKERS_LIST}{os.getpid()}") as names:
         for file in set(names):
             note(file.rstrip("\n"))
@@ -58,6 +59,8 @@ def loaded() -> dict[str, int | None]:
 
 def edited(saved: dict[str, int | None]) -> list[str]:
     """Name the files of a checkpoint that differ now. A file may have moved, or be imported only during training."""
-    moved = {(os.path.basename(name), checksum) for name, checksum in loaded().items() if name not in saved}
-    changed = [name for name in sorted(saved) if (_checksums.get(name) or _checksum(name)) != saved[name]]
-    return [name for name in changed if (os.path.basename(name), saved[name]) not in moved]
+    moved: dict[str, list[int | None]] = {}
+    for name in loaded().keys() - saved.keys():
+        moved.setdefault(os.path.basename(name), []).append(_checksums[name])
+    current = {name: moved.get(os.path.basename(name)) or [_checksum(name)] for name in saved.keys() - _checksums}
+    return [name for name in sorted(saved) if saved[name] not in (current.get(name) or [_checksums[name]])]

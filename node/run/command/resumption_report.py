@@ -1,0 +1,44 @@
+"""Tells the user and the agent that a command has resumed with edited source files, or has started over."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from node.ipc.errors import CommandError
+from node.ipc.runs import resumed_after_edits
+from node.run.checkpoint import auto_resume
+
+NAMES_MAX = 10  # in one message
+
+
+class ResumptionReport:
+    """Follows the markers of automatic resume. The host that has the run's lease sets `send`."""
+
+    def __init__(self, run: str, say: Callable[[str], None]) -> None:
+        self._run = run
+        self._say = say
+        self._edited = ""
+        self._sent = ("", False)
+        self.send: Callable[..., object] = lambda **facts: None
+
+    @property
+    def closing_remark(self) -> str:
+        """The end of the last line of `spore run`."""
+        return f"; it {resumed_after_edits(self._edited)}" if self._edited else ""
+
+    def check(self, command_files: Path | None, has_ignored_checkpoint: bool) -> None:
+        """Report what is new. If the agent does not answer, the next call tries again."""
+        names = auto_resume.edited_files(command_files)
+        edited = ", ".join(names[:NAMES_MAX])
+        if len(names) > NAMES_MAX:
+            edited += f" and {len(names) - NAMES_MAX} more"
+        if names and edited != self._edited:
+            self._edited = edited
+            self._say(f"warning: {self._run} {resumed_after_edits(edited)}")
+        started_over = has_ignored_checkpoint or auto_resume.has_lost_progress(command_files)
+        if (edited, started_over) != self._sent:
+            with suppress(CommandError, TimeoutError):
+                self.send(edited=edited, started_over=started_over)
+                self._sent = (edited, started_over)
