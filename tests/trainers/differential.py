@@ -747,12 +747,18 @@ def no_false_alarm(call):
         model.register_forward_pre_hook(count_step)
         ANY_MODEL[call](model.to(dtype), [architectures.text() for _ in range(16)], **options)
 
+    # Transformers 4 loads each rank's optimizer onto "cpu:0", which torch refuses, with or without spore.
+    torch.serialization.register_package(99 + (call is fit), lambda _: None, on_numbered_cpu)
     architectures.model_class("gpt2")
     parallel = {} if call is train else {"devices": 2, "strategy": "ddp"}
     resumes(partial(script, **parallel), term=3, ranks=2)
     resumes(partial(script, **({"bf16": True} if call is train else {"precision": "bf16-mixed"})))
     resumes(partial(script, torch.bfloat16))
     assert not outcome(partial(changing, call, freeze, **unused_parameters(call)), term=5, ranks=2)[0]
+
+
+def on_numbered_cpu(storage, location):
+    return storage if location == "cpu:0" else None
 
 
 def unused_parameters(call):

@@ -1,4 +1,4 @@
-"""Tests which processes of a command repeat an earlier attempt's randomness. The trainer is a library of a few lines."""
+"""Tests which processes of a command repeat an earlier attempt's randomness. The trainer is a small stand-in."""
 
 from __future__ import annotations
 

@@ -70,7 +70,9 @@ def patch(module: Any) -> None:
         self.add_callback(callback)
         try:
             with workers.protected(), _intercepted(module, self, callback):
-                return callback.with_whole_loss(original(self, resume_from_checkpoint, trial, *rest, **named))
+                output = original(self, resume_from_checkpoint, trial, *rest, **named)
+                callback.repeat_last_evaluation()
+                return callback.with_whole_loss(output)
         except Exception as error:
             callback.check.on_error(error, self.state.global_step)
             raise
@@ -290,7 +292,7 @@ class _Callback:
     def save(self, original: Any, *positional: Any, **named: Any) -> Any:
         """Save a checkpoint with the call's label."""
         trainer = self._trainer
-        state: dict[str, Any] = {"stoppers": self._stoppers.state()}
+        state: dict[str, Any] = {"stoppers": self._stoppers.state(), "is_epoch_open": not self._has_epoch_ended}
         if self._earlier_loss is not None:
             state["loss"] = self._earlier_loss + trainer._total_loss_scalar + float(self._unlogged_loss)
         has_stopped = bool(trainer.control.should_training_stop) and self._stoppers.have_lost_patience()
@@ -298,6 +300,15 @@ class _Callback:
         label = replace(label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
         trainer.state.stateful_callbacks[KEY] = asdict(label)
         return original(*positional, **named)
+
+    def repeat_last_evaluation(self) -> None:
+        """Evaluate if a complete call did so after its last save. The script's next model depends on what that drew."""
+        trainer = self._trainer
+        if self._is_complete() and self._loaded.state.get("is_epoch_open") and trainer.args.eval_strategy == "epoch":
+            summary = trainer.state.log_history[-1:]
+            del trainer.state.log_history[-1:]
+            trainer.evaluate()
+            trainer.state.log_history += summary
 
     def with_whole_loss(self, output: Any) -> Any:
         """Return the mean loss of all steps, by which a sweep may rank its calls. The trainer counts only new steps."""
