@@ -39,7 +39,7 @@ class Label:
     details: dict[str, str] = field(default_factory=dict)  # may change, if the change can still take effect
     sources: dict[str, int | None] = field(default_factory=dict)  # the checksums of the user's files
     old_details: dict[str, str] = field(default_factory=dict)  # that 0.5.0 compared instead of those
-    seeds: dict[str, str] = field(default_factory=dict)  # of each rank's process, by its names
+    seeds: dict[str, str] = field(default_factory=dict)  # each rank's seed, under the names of its process
     command: str = ""  # the digest of the command of `spore run`; empty if the call never resumes
     tensors: dict[str, str] = field(default_factory=dict)  # as they were in memory at the save
     attempt: str = ""

@@ -52,7 +52,7 @@ class Process:
             module.set_state(module.MT19937(seed).state)
 
     def unseeded(self) -> list[str]:
-        """List the generators that the script has not seeded (`seed` in random.py, `_legacy_seeding` in NumPy)."""
+        """List the generators that the script has not seeded (see `Random.seed`, `_legacy_seeding` in NumPy)."""
         tests: dict[str, Any] = {
             "random": lambda module: "gauss_next" not in vars(module._inst),
             "numpy.random": lambda module: module.mtrand._rand._bit_generator._seed_seq is not None,
