@@ -41,6 +41,7 @@ class Moment:
     def __init__(self, root: str, listing: Listing) -> None:
         self._root = root
         self._listing = listing
+        self._former = listing.index.continuous | listing.index.open_files  # the live files of the last attempt
         self._paths: set[str] = set()
         self._stats: dict[str, os.stat_result] = {}
         self._time_ns = 0  # a file with an earlier ctime was written before the moment
@@ -91,7 +92,7 @@ class Moment:
         the clock tick of an append is avoided, because it does not show on which side the files of that tick are.
         """
         self._is_outdated = False
-        self._paths = {*live, *self._logs}
+        self._paths = {*live, *self._logs, *self._former}
         found = self._stat(self._paths)
         paths = sorted(found, key=lambda path: found[path].st_mtime_ns)
         deadline = time.monotonic() + AGREEMENT_SECONDS
@@ -123,6 +124,13 @@ class Moment:
             if not is_listed and status.st_size > self.read_sizes.get(path, -1):
                 sizes[path] = status.st_size
         return sizes
+
+    def pop_reopened(self) -> set[str]:
+        """Return the last attempt's live files that have grown again, each only once."""
+        sizes = self.unread()
+        grown = {path for path in self._former & sizes.keys() if sizes[path] > self._listing.size_of(path)}
+        self._former -= grown
+        return grown
 
     def rewound(self, file: SourceFile, old: Entry | None) -> SourceFile:
         """Return a file as it was at the moment, if it has only been appended to since its entry `old`."""

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from node.ingest.checkpoints.formats import DamagedError, read_whole
 from node.ingest.checkpoints.frameworks import Framework
-from node.ingest.checkpoints.names import is_log_in_checkpoint
+from node.ingest.checkpoints.names import is_log, is_log_in_checkpoint
 from node.watch.capture import Captured
 from node.watch.change_reader import MAY_NAME_INCOMPLETE, ChangeReader, StoreShare
 from node.watch.checkpoint_globs import matches
@@ -36,6 +36,7 @@ from storage.snapshots.listing import joined
 
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
+REOPENED_WAITS = 10  # of NOTICE_SECONDS each, because a busy `spore run` surveys the open files less often
 TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
 
 
@@ -232,6 +233,7 @@ class RunReader(ChangeReader):
             return
         globs = self._settings.checkpoint_globs
         is_checkpoint = any(resembles_save(path) or matches(globs, path) for path in self._staged_saves)
+        moment.renew(capture.live)
         self._find_continuous(is_checkpoint)
         dropped = set(self._pending_saves())
         for path in capture.live:
@@ -246,9 +248,11 @@ class RunReader(ChangeReader):
         self._deadline = deadline
 
     def _may_be_state(self, path: str, size: int) -> bool:
-        """Whether a closed file with a log's name may belong to a save, and must be read only with that."""
+        """Whether a file that is not live may belong to a save, and must be read only with that."""
         if path in self._capture.continuous or self._capture.pacing.is_tracked(path):
             return False
+        if not is_log(path):
+            return True
         tops = {"", *with_parents(path)}
         is_in_checkpoint = tops & self._update.checkpoints or tops & self._listing.index.checkpoints.keys()
         if is_in_checkpoint:
@@ -264,7 +268,10 @@ class RunReader(ChangeReader):
             capture.continuous |= {
                 path for path in open_files - {*self._pending_saves()} if not self._listing.get(path)
             }
-        if open_files - capture.continuous:
+        reopened = {path for path in capture.moment.pop_reopened() if not is_log(path)} - capture.live
+        for _ in range(REOPENED_WAITS if reopened else 1):
+            if (reopened or open_files) <= capture.continuous:
+                break
             time.sleep(NOTICE_SECONDS)  # `spore run` needs this long to record a file as continuous
             capture.continuous |= UnclosedFiles.read(self._access.root).continuous()
 

@@ -23,7 +23,7 @@ LAST_WHOLE_STEP = 2
 FRAME_BYTES = 70_000
 HEADER_BYTES = 8
 MIXED_SEEDS = range(140, 196)  # their saves have a new numbered file and an overwritten one
-ORDERED_SEEDS = range(200, 228)  # each pair of RESULTS and NOTES
+ORDERED_SEEDS = range(200, 228)  # the pairs of RESULTS and NOTES
 RESULTS = ("open results.jsonl", "reopened results.csv", "open answers.raw", "files")
 QUEUE_ITEMS = 2_000  # files, each of which is deleted when its item is done
 NOTES = ("reopened done.txt", "open done.log", "reopened done.lst", "counter", "markers", "queue", "database")
@@ -201,6 +201,8 @@ class BatchJob:
         self.ending = ending
         self.results = RESULTS[seed % len(RESULTS)]
         self.notes = NOTES[seed % len(NOTES)]
+        if self.results == "files" and " " not in self.notes:  # the order is kept only if one of the two is appended to
+            self.notes = choose(NOTES[:3])
         self.result_folder = self.top / choose(["", "a", "z"])
         self.note_folder = self.top / choose(["", "m"])
         self.pause = 0.05 if self.results == "files" or self.notes == "queue" else choose([0.002, 0.05])
