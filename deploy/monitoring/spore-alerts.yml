@@ -66,6 +66,7 @@ groups:
 
       - alert: SporeFileUnreadable
         expr: spore_unreadable_paths > 0
+        for: 1m
         labels: {severity: page}
         annotations:
           summary: "the agent on {{ $labels.node }} cannot read some files, so they have no copy"
