@@ -116,7 +116,8 @@ class Custody:
             each.due_ms = min(each.due_ms, now_ms + SETTLE_MS)
         if now_ms >= token.purge_ms:
             token.purge_ms = now_ms + PURGE_MS_MIN
-            self._purge(access)
+            if OVER_QUOTA in why or deleting.may_help(self.view, self.view.members.own):
+                self._purge(access)
 
     def _purge(self, access: Access) -> None:
         """Retire the oldest deleted run that the token's guests wrote."""

@@ -17,7 +17,7 @@ from protocol.composites import (
 )
 from protocol.events import Declare, Inherit
 from protocol.fleet import WATCH_KIND
-from protocol.names import INDEX_KIND, called, is_composite
+from protocol.names import INDEX_KIND, PART_KIND, called, is_composite
 from protocol.replication.rotation import Rotation
 from protocol.replication.space_check import RESUME_POINTS
 from protocol.retention import erasure
@@ -27,7 +27,7 @@ from protocol.streams.output import is_output
 from protocol.streams.summary import Summary
 from protocol.streams.trash import KEPT_MS, Deletion, deletion_name
 from protocol.streams.view import Epoch, StreamView
-from protocol.values import Hlc, Record, State
+from protocol.values import Hlc, Member, Record, State
 
 PENDING_CHECKED_MAX = 100  # a full disk refuses all of them alike
 
@@ -225,10 +225,28 @@ def in_the_way(view: StreamView, rotation: Rotation) -> list[DeletedRun]:
         records = records_of(view, run)
         needed = (pending for pending in waiting if not view.trash.hides(pending.record))
         full = {node for pending in needed for node in rotation.full_nodes(pending, records)}
-        is_there = any(held.node in full for record in records for held in backlog.copies_of(record.digest))
-        if is_there or (is_full and any(backlog.has_bytes(record.digest) for record in records)):
+        holders = {held.node for record in records for held in backlog.copies_of(record.digest)}
+        disks = [view.members.alive[node] for node in full & holders]
+        if is_full and any(backlog.has_bytes(record.digest) for record in records):
+            disks.append(view.members.own)
+        if any(may_help(view, row) for row in disks):
             runs.append(run)
     return runs
+
+
+def may_help(view: StreamView, row: Member) -> bool:
+    """Whether a disk is critically full, or would accept replicas without the content of all runs.
+
+    The live runs count too, because their history gives way after the deleted runs, and neither may suffice alone.
+    """
+    routing = view.ctx.fleet.routing_for(row.node)
+    critical_bytes = row.capacity_bytes * routing.emergency_disk_percent / 100
+    if row.accepting or row.used_bytes >= min(critical_bytes, row.capacity_bytes - routing.min_free_bytes):
+        return True
+    parts = view.ctx.catalog.below(f"{PART_KIND}/{WATCH_KIND}", EPOCH_RECORDS_MAX)
+    other_bytes = row.used_bytes - sum({part.digest: part.size for part in parts}.values())
+    reopens = 100 * other_bytes < (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes
+    return reopens or len(parts) == EPOCH_RECORDS_MAX
 
 
 def _is_full_here(view: StreamView) -> bool:

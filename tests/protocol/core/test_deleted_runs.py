@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
+
+import pytest
 
 from protocol import events as e
 from protocol import messages as m
@@ -10,7 +13,7 @@ from protocol.holds import Cause
 from protocol.retention import deleting
 from protocol.streams import holding, order
 from protocol.streams.trash import KEPT_MS, Deletion, line_deletion_name
-from tests.support.cores import record
+from tests.support.cores import member, record
 from tests.support.histories import STREAM, Run
 
 
@@ -109,6 +112,16 @@ def test_a_deleted_run_gives_way_only_when_a_disk_that_has_it_is_full() -> None:
         assert offer is not None
         run.alpha.done(e.Received(node, m.Take(offer.transfer, ("it holds its limit of 1 GB",), ((),))))
     assert [each.stream for each in deleting.in_the_way(run.view, core.rotation)] == [STREAM]
+
+
+@pytest.mark.parametrize(("used_percent", "gives_way"), [(68, True), (75, False), (99, True)])
+def test_a_deleted_run_stays_if_other_files_keep_the_disk_above_its_cap(used_percent: int, gives_way: bool) -> None:
+    run = deleted(1)
+    for node in ("gamma", "delta"):
+        row = member(node, accepting=False, capacity_bytes=100 << 40, used_bytes=used_percent << 40)
+        run.alpha.told(node, replace(row, seq=row.seq + 1))
+    run.alpha.accepted("model/new.pth", 900)
+    assert bool(deleting.in_the_way(run.view, run.alpha.core.rotation)) == gives_way
 
 
 def test_any_metadata_parses_as_a_deletion_or_as_none() -> None:
