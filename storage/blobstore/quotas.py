@@ -17,6 +17,7 @@ from storage.files import FileLayer
 ALLOCATING_CALLS = ("open", "mkdir", "writev", "pwrite", "ftruncate", "fallocate", "fsync", "fdatasync")
 # The mount options for the quotas of users and groups (ext4(5), xfs(5)), and the source of a pod's `emptyDir`.
 _LIMITED_MOUNT = r",(usr|grp)j?quota|kubernetes\.io~empty-dir"
+BTRFS_FOLDER = Path("/sys/fs/btrfs")  # has each quota group's limits, or 0 (Linux commit 49e5fb46211d)
 
 
 def hides_free_space(path: Path, device: int) -> bool:
@@ -28,6 +29,8 @@ def hides_free_space(path: Path, device: int) -> bool:
     with suppress(OSError):
         if re.search(line, mounts.MOUNTS_FILE.read_text(errors="replace")):
             return True
+        if mounts.mount_at(path).type == "btrfs":
+            return any(limit.read_text() != "0\n" for limit in BTRFS_FOLDER.glob("*/qgroups/*/max_*"))
     return mounts.may_be_remote(path)
 
 

@@ -61,3 +61,13 @@ def test_the_mount_shows_whether_free_space_is_known(tmp_path, monkeypatch, moun
     (tmp_path / "mounts").write_text(f"1 0 8:1 / / rw - {mount}\n2 1 8:11 / /other rw - xfs e rw,usrquota\n")
     monkeypatch.setattr("storage.mounts.MOUNTS_FILE", tmp_path / "mounts")
     assert hides_free_space(tmp_path, os.makedev(8, 1)) == is_hidden
+
+
+@pytest.mark.parametrize("limit", [0, 10485760])
+def test_a_limit_of_btrfs_hides_free_space(tmp_path, monkeypatch, limit) -> None:
+    (tmp_path / "mounts").write_text("1 0 0:48 / / rw - btrfs /dev/loop0 rw,subvolid=5\n")
+    (tmp_path / "uuid/qgroups/0_256").mkdir(parents=True)
+    (tmp_path / "uuid/qgroups/0_256/max_referenced").write_text(f"{limit}\n")
+    monkeypatch.setattr("storage.mounts.MOUNTS_FILE", tmp_path / "mounts")
+    monkeypatch.setattr("storage.blobstore.quotas.BTRFS_FOLDER", tmp_path)
+    assert hides_free_space(tmp_path, os.makedev(0, 50)) == bool(limit)
