@@ -110,7 +110,7 @@ class BlobStore:
         self.volume_links = self._private.volume_links
         self.held_space = HeldSpace(store, self._files, self.volume_links)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
-        self.trash = space.trash = Trash(store, self._files, self._has_file, self._lookups.catalog, space.can_spare)
+        self.trash = space.trash = Trash(store, self._files, self._has_file, self._lookups.catalog, space.fits_trash)
         self._removal = Removal(
             store, self._files, self._places, self._private, self._lookups, self.revalidator, self.trash, space
         )

@@ -184,9 +184,15 @@ class DiskSpace:
                 self._requested.remove(digest)
 
     def can_spare(self, size_bytes: int) -> bool:
-        """Return whether caches or the trash may grow by this many bytes without nearing a disk limit."""
+        """Return whether caches may grow by this many bytes without nearing a disk limit."""
         with self._lock:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
+
+    def fits_trash(self, size_bytes: int) -> bool:
+        """Return whether a copy of this size could stay in the trash. The cap limits only replicas."""
+        with self._lock:
+            usage = self._usage()
+            return usage is not None and not self._shortage(usage, TrashSize(size_bytes, 0), 0, size_bytes)[0]
 
     def make_room_for_file(self, size_bytes: int) -> bool:
         """Evict trash for a plain file, and return whether that fits below the cap. `max_bytes` counts only copies."""
@@ -245,9 +251,12 @@ class DiskSpace:
     def reserve_many(self, transfer: int, sizes: Iterable[tuple[Digest, int]]) -> list[str]:
         """Reserve space for several replicas, measuring the disk once. Return "" or a rejection reason for each."""
         asked = list(sizes)
+        with self._counts_lock:
+            requested = {*self._requested}
         with self._lock:
-            wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
-            usage = self._measure(wanted)
+            replicas = [size_bytes + BLOCK_BYTES for digest, size_bytes in asked if digest not in requested]
+            download_bytes = sum(size_bytes + BLOCK_BYTES for digest, size_bytes in asked if digest in requested)
+            usage = self._measure(replicas, download_bytes)
             return [self._reserve(transfer, digest, size_bytes, usage) for digest, size_bytes in asked]
 
     def _reserve(self, transfer: int, digest: Digest, size_bytes: int, usage: DiskUsage | None) -> str:

@@ -180,7 +180,7 @@ class Trash:
 
     def copy_in(self, dropped: Dropped, blob: Blob) -> None:
         """Copy a file that cannot be moved, if the disk has room for it. Raises OSError and StoreError."""
-        if not self._can_spare(blob.size + self.reserve_bytes):
+        if not self._can_spare(blob.size):
             return
         entry = self._entry(dropped, _whole_blocks(blob.size) + BLOCK_BYTES)
         with self._adding(entry, dropped) as target:

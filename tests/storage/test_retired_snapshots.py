@@ -301,6 +301,13 @@ def test_other_files_evict_no_trash_unless_that_helps(holder: Holder) -> None:
     assert holder.restorable() == []
 
 
+def test_the_trash_gives_way_to_a_download_above_the_cap(holder: Holder) -> None:
+    holder.drop(holder.save())
+    holder.other_bytes = 45 * SAVE
+    with holder.space.requested(b"d" * 32):
+        assert holder.space.reserve(1, b"d" * 32, 14 * SAVE + SAVE // 2) == ""
+
+
 def test_a_save_that_was_retired_while_the_trash_was_broken_enters_it_later(holder: Holder) -> None:
     holder.trash.folder.touch()
     save = holder.save()

@@ -154,7 +154,7 @@ class Failing(FileLayer):
 
 
 def test_a_file_on_another_file_system_is_copied(tmp_path: Path) -> None:
-    bench = Bench(tmp_path, Failing(errno.EXDEV))
+    bench = Bench(tmp_path, Failing(errno.EXDEV), usage=lambda: DiskUsage(69 << 30, 31 << 30))
     assert trashed(bench, dropped(bench, "a", some_bytes(SIZE))) == some_bytes(SIZE)
 
 
