@@ -69,7 +69,7 @@ def _is_closed(root: Path, path: str, user: int, owners: set[int], follow_links:
     What belongs to one of `owners` counts as the user's own.
     """
     groups = {os.getegid(), *groups_of(user)}  # the user has opened the socket, which has the agent's group
-    parents = [root / parent for parent in Path(path).parents[:-1]]
+    parents = [f"{root}/{parent}" for parent in Path(path).parents[:-1]]
     for each in chain(parents, _all_in(f"{root}/{path}")):
         with suppress(OSError):  # the owner of a file that just disappeared is unknown
             status = os.stat(each, follow_symlinks=follow_links)
