@@ -115,6 +115,8 @@ class _Attempt:
         if has_finished and not options.again:
             why = why_not_skipped(options, held.agent, self._resumption(), known.was_written_here)
             if not why:
+                for folder, name in {options.folder: options.name, **options.other_watch_names()}.items():
+                    self._add_place(folder, name)
                 self._report_finished_before()
                 return 0
             say(f"an earlier attempt of {options.name} succeeded, but {why}; running the command")
@@ -254,8 +256,12 @@ class _Attempt:
             why = f"{options.name} began with only {options.folder} inside it; choose another --name to protect both"
         for folder in options.unprotected:
             say(f"warning: {folder} is not protected, because {why}")
-            with suppress(CommandError):  # an older agent, or a directory that it cannot read
-                self._held.agent.ask("place", path=str(folder))
+            self._add_place(folder)
+
+    def _add_place(self, folder: Path, name: str = "") -> None:
+        """Have `spore safe` walk a directory that this attempt does not watch, and compare it with a stream."""
+        with suppress(CommandError):  # an older agent, or a directory that it cannot read
+            self._held.agent.ask("place", path=str(folder), name=name)
 
     def _end_before_start(self, why: str) -> int:
         """End the attempt as preempted, because a request to stop came during the restore. Nothing needs a flush."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import shlex
 from pathlib import Path
@@ -17,7 +16,6 @@ from node.workflows.errors import usage_errors
 from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.workflows.safety import request_verdict
 from protocol.errors import Code
-from protocol.verdict import EVERYTHING, ignores_directory
 
 GRACE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
 
@@ -44,7 +42,7 @@ def machine_verdict(directory: Path, arguments: dict[str, Any]) -> Answer:
         except CommandError as error:
             if node == directory:
                 raise
-            advice = f"--ignore {shlex.quote(glob.escape(str(node)) + '/*')} leaves that node out"
+            advice = f"--ignore {shlex.quote(f'{node}/*')} leaves that node out"
             raise CommandError(f"{error}; {advice}", error.exit_code, code=error.code) from error
         if answers[node]["safe"]:
             verified += answers[node].get("verified", [])
@@ -55,8 +53,7 @@ def _nodes(directory: Path, ignore: list[str]) -> list[Path]:
     """List the nodes to ask, the addressed one last. A machine that has only used `--to` has no node there."""
     with usage_errors(OSError):
         others = other_nodes(directory)
-    patterns = [pattern for pattern in ignore if pattern != EVERYTHING]  # that one waives only unprotected files
-    others = [node for node in others if not ignores_directory(str(node), patterns)]
+    others = [node for node in others if f"{node}/*" not in ignore]  # a wider pattern waives only unprotected files
     is_node = has_identity(directory) or os.path.exists(directory / SOCKET_NAME)
     return [*others, directory] if is_node or not others else others
 
@@ -66,7 +63,7 @@ def _may_change(answer: Answer | None) -> bool:
 
 
 def _ask(node: Path, arguments: dict[str, Any], scope: dict[str, Any], started: set[Path]) -> Answer:
-    """Ask one node. A private node of `--to` is started for this, and after a no it stays to store what it lacks."""
+    """Ask one node. A private node of `--to` is started for this, and stays only if it has something to store."""
     if is_private(node):
         arguments = {name: value for name, value in arguments.items() if name not in ("ending", "local")}
         if ensure_agent(node).started:
@@ -79,7 +76,8 @@ def _ask(node: Path, arguments: dict[str, Any], scope: dict[str, Any], started: 
             for row in client.ask("watches") if node in started else ():  # a run may have continued elsewhere
                 client.ask("adopt_stream", name=f"watch/{row['name']}")
             answer = request_verdict(client, dict(arguments), scope)
-            if answer["safe"] and node in started and all(run["state"] != "running" for run in client.ask("runs")):
+            has_work = answer["lost"] or any("watch" in group for group in answer["unprotected"])
+            if node in started and not has_work and all(run["state"] != "running" for run in client.ask("runs")):
                 from node.workflows.lifecycle import stop_agent
 
                 stop_agent(node, now=True)

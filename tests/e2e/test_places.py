@@ -10,6 +10,7 @@ from contextlib import closing
 
 import pytest
 
+from node.agent.safety import nodes
 from node.ipc.client import Client
 from protocol.chunks import digest_of
 from tests.support.agents import GENEROUS_SECONDS, running
@@ -191,8 +192,11 @@ def test_an_untouched_directory_is_safe_and_findings_can_be_dismissed(fleet, tmp
         machine.paste(lines[-1])
         assert shlex.split(lines[-1])[:3] == ["spore", "safe", "--ignore"]
 
-        for path in (machine.outputs, machine.disk / "copy"):
+        for path in (machine.outputs / "a [1]", machine.disk / "copy"):
             machine.must("unwatch", "--forget", path)
+        assert machine.ask() == (True, [])
+        write(machine.outputs / "notes", b"3")
+        machine.must("unwatch", "--forget", machine.outputs)
         assert machine.ask() == (True, [])
         assert machine.run("tidy", ["true"], "--again") == 0
         write(machine.outputs / "export", b"4")
@@ -210,6 +214,12 @@ def test_a_finished_run_is_skipped_only_if_it_has_stored_these_directories(fleet
         write(machine.outputs / "model", b"1")
         assert runs()
         assert not runs()
+        with Shell(tmp_path / "next").join(token_of(fleet), "late") as late:
+            write(late.outputs / "model", b"1")
+            assert late.run("hasty", ["false"]) == 0
+            assert late.ask() == (True, [])
+            write(late.outputs / "export", b"2")
+            assert not late.ask()[0]
         assert runs("--dir", machine.disk / "further")
         machine.outputs = machine.disk / "other/outputs"
         assert runs()
@@ -249,9 +259,10 @@ def test_runs_with_to_are_found_without_a_node_and_in_another_data_directory(tmp
         assert machine.run("solo", ["true"], "--to", volume) == 0
         del machine.env["SPORE_DIR"]
         assert machine.ask("--ignore", volume) == (True, [])
-        assert machine.spore("status", "--dir", next(machine.data.glob("runs/solo-*"))) != 0
         assert machine.ask() == (False, [f"spore safe --ignore {volume}"])
+        assert machine.spore("status", "--dir", next(machine.data.glob("runs/solo-*"))) != 0
         write(machine.outputs / "export", b"2")
+        assert not machine.ask("--ignore", volume, "--ignore", "*/runs/*")[0]
         machine.protect("--ignore", volume)
         machine.must("restore", "solo", tmp_path / "back", "--to", volume)
     assert (tmp_path / "back/export").read_bytes() == b"2"
@@ -261,13 +272,27 @@ def test_runs_with_to_are_found_without_a_node_and_in_another_data_directory(tmp
 def test_a_guests_inputs_and_interrupted_save_are_safe_until_something_is_added(fleet, tmp_path):
     write(tmp_path / "code/train.py", b"pass")
     fleet.spore("home", "watch", str(tmp_path / "code"))
-    scope = {"guest": True, "read": ["code"], "write": ["reader/*"]}
+    write(tmp_path / "corpus/text", b"words")
+    fleet.spore("home", "put", str(tmp_path / "corpus"), "--kind", "file", "--name", "corpus")
+    scope = {"guest": True, "read": ["code", "file/*"], "write": ["reader/*"]}
     token = fleet.ask("home", "token", ttl_seconds=3600, uses=1, **scope)["token"]
     tear = 'mkdir "$0/checkpoint-5"; echo half > "$0/checkpoint-5/model.safetensors"; exit 3'
     with Shell(tmp_path / "disk").join(token, "reader") as machine:
         project = machine.outputs.parent
-        assert machine.run("reader", ["sh", "-c", tear, machine.outputs], "--input", f"code={project}") == 3
+        inputs = ["--input", f"code={project}", "--input", f"file/corpus={project}/data"]
+        assert machine.run("reader", ["sh", "-c", tear, machine.outputs], *inputs) == 3
         assert machine.ask("--deadline", 20) == (True, [])
+        write(project / "data/text", b"edits")
+        assert not machine.ask()[0]
+        (project / "data/text").unlink()
         write(project / "plots/loss.png", b"1")
         assert not machine.ask()[0]
         machine.protect()
+
+
+def test_an_installed_node_stands_for_the_whole_machine(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(nodes, "SYSTEM_FOLDER", tmp_path / "system")
+    write(tmp_path / ".spore/identity/node.pem", b"")
+    assert nodes.other_nodes(tmp_path / "system") == [tmp_path / ".spore"]
+    assert nodes.other_nodes(tmp_path / "tutorial") == []

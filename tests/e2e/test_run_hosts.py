@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from node.ipc.client import Client
 from node.run.hosts.restored_saves import RunSaves
 from node.run.hosts.saves import Saves
 from storage.snapshots.entries import RESTORING
@@ -253,3 +254,20 @@ def test_one_host_replaces_a_save_only_by_changing_it(hosts: list[Machine]) -> N
     script = "cd $0/last; cat * >/dev/null; echo new >state.dat; touch * .metadata"
     assert alone.run("copied", ["sh", "-c", script, alone.outputs], "--hosts", 1, "--again") == 0, alone.said()
     assert [files["last/state.dat"] for files in resumes_on_empty_disks(hosts, "copied")] == [b"new\n"] * 2
+
+
+def test_a_restored_save_is_safe_until_it_is_changed(hosts: list[Machine], tmp_path: Path) -> None:
+    first, second = (below("step-100", share) for share in LAYOUTS["DCP"].shares())
+    saves(hosts, "copied", [first | {"log.txt": b"1"}, second])
+    machine, folder = hosts[0], tmp_path / "restored"
+    assert machine.spore("restore", "copied", folder) == 0
+
+    def reported() -> list[str]:
+        with Client(Path(machine.env["SPORE_DIR"])) as client:  # other tests have used this node too
+            groups = client.ask("safe", deadline_seconds=10)["unprotected"]
+        return [group["example"] for group in groups if group["example"].startswith(str(tmp_path))]
+
+    assert reported() == []
+    changed = folder / min(second)
+    changed.write_bytes(b"other")
+    assert reported() == [str(changed)]

@@ -27,7 +27,7 @@ WATCH_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "calls a node safe without asking for the parts of its watched directories",
         "node/agent/safety/inspection.py",
-        "(*self.files.represented, *parts)",
+        "(*self.files.represented, *self.files.inputs, *parts)",
         "tuple(self.files.represented)",
         "tests/e2e/test_watching.py -k moves_to_another_machine",
     ),

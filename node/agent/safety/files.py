@@ -67,6 +67,7 @@ class FileCheck:
         self.commands: dict[str, str] = {}  # by pending path: the command that protects it
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # the recorded contents of local files; may be stored only remotely
+        self.inputs: list[Digest] = []  # the artifacts that runs have got as inputs
         self.complete = False  # the survey has covered every directory
         self.awaits_verifier = True
         self._owes_full_check = False  # a later, narrower verification does not replace one that ran out of time
@@ -147,6 +148,7 @@ class FileCheck:
             raise
         self.outside += places.groups
         self.stored = places.stored
+        self.inputs = places.inputs
         self.compared += places.compared
         self.directories += dict.fromkeys([*places.compared, *places.mirrors])
 

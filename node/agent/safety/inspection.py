@@ -122,9 +122,8 @@ class Inspection:
         while True:
             resender.directories = [*agent.watches.stored(), *self.files.stored]
             parts = (record.digest for each in resender.directories for record in each.records)
-            question = replace(
-                self._question, drain=drain, copies=copies, represented=(*self.files.represented, *parts)
-            )
+            represented = (*self.files.represented, *self.files.inputs, *parts)
+            question = replace(self._question, drain=drain, copies=copies, represented=represented)
             self._copies = CopyCheck(agent, question)
             if await resender.audit(self._copies, until):
                 break

@@ -1,7 +1,8 @@
 """Finds this user's nodes on this machine.
 
-A data directory contains those of its second nodes, and the private nodes of `spore run --to`. The default directory
-stands for the whole machine. Any other one stands only for the nodes in it, so that one host can run a test cluster.
+A data directory contains those of its second nodes, and the private nodes of `spore run --to`. The user's default
+directory and that of an installed node stand for the whole machine. Any other one stands only for the nodes in it, so
+that one host can run a test cluster.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 from node.ipc.address import SECOND_NODES, default_folder
 from node.mirror.endpoint.user_lists import NODES, add_to_list, listed
 
+SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
 PRIVATE_NODES = "runs"
 _PRIVATE_NAME = re.compile(r".+-[0-9a-f]{8}(\.\w*)?|\..+")  # a hidden one only reads, for one command
 
@@ -35,17 +37,21 @@ def outermost(directory: Path) -> Path:
     return directory
 
 
-def is_default(directory: Path) -> bool:
+def _users_default() -> list[Path]:
     with suppress(RuntimeError):  # the user has no home directory
-        return outermost(directory) == default_folder().resolve()
-    return False
+        return [default_folder().resolve()]
+    return []
+
+
+def is_default(directory: Path) -> bool:
+    return outermost(directory) in (SYSTEM_FOLDER.resolve(), *_users_default())
 
 
 def note_node(directory: Path) -> None:
     """Let a `spore safe` that names no data directory find this one. A hung home directory delays nothing."""
 
     def note() -> None:
-        if not is_default(directory):
+        if outermost(directory) not in _users_default():
             add_to_list(NODES, str(outermost(directory)))
 
     threading.Thread(target=note, name="spore-nodes", daemon=True).start()
@@ -53,7 +59,9 @@ def note_node(directory: Path) -> None:
 
 def other_nodes(directory: Path) -> list[Path]:
     """Return the data directories of the nodes that are destroyed with this one. Raises OSError."""
-    found = [outermost(directory), *map(Path, listed(NODES) if is_default(directory) else ())]
+    found = [outermost(directory)]
+    if is_default(directory):
+        found += filter(os.path.exists, [*_users_default(), *map(Path, listed(NODES))])
     for pattern in (f"{SECOND_NODES}/*", f"{PRIVATE_NODES}/[!.]*"):
         found += [inner for each in found for inner in each.glob(pattern)]
     return sorted(filter(_is_node, {*found} - {directory.resolve()}))

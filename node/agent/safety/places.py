@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -28,13 +28,14 @@ from node.mirror.outputs import outputs
 from node.mirror.permissions import workspace_of
 from node.runtime.context import DISK_ERRORS
 from node.watch.exclusions import Scope, included_entries
+from node.watch.input_files import STATE, InputFiles
 from node.watch.registry import Registration
 from node.watch.sources import StoredDirectory
 from node.watch.stored_listing import read_listing
 from protocol.errors import Code, Reason, SporeError
 from protocol.streams.order import snapshots_of
-from protocol.streams.summary import Summary, snapshot_id, taken_at
-from protocol.values import Record
+from protocol.streams.summary import Summary, snapshot_id, stream_of, taken_at
+from protocol.values import Digest, Record
 from protocol.verdict import ignores_directory
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ class Places:
         self.compared: list[str] = []  # the directories that have files and are not watched
         self.mirrors: list[str] = []
         self.stored: list[StoredDirectory] = []  # the snapshots whose copies must be confirmed
+        self.inputs: list[Digest] = []  # likewise the artifacts
         self.groups: list[Group] = []
 
     def _note_snapshot(self, registration: Registration) -> None:
@@ -97,16 +99,21 @@ class Places:
             is_live = name in self._agent.watches.active or self._agent.runs.live_node(name)
             if is_writer and own[:1] == kept[:1] and not (is_live or registration.job):
                 self._names.setdefault(registration.path, name)
+        stream = stream_of(name)
+        for save in view.saves_below(f"{stream}/") if registration.job is None else ():  # restored with the snapshot
+            of_save = replace(registration, path=registration.path + save.name.removeprefix(stream))
+            for host in save.shares if save.is_whole else ():
+                self._snapshots[registration.path].append(_Snapshot(of_save, save.records_of(host), 0))
 
     def walk(self, with_destinations: bool) -> None:
         """Fill `groups` and `stored`. `with_destinations` adds the user's SSH mirrors. Raises OSError."""
         for top in self._verified:
             self._accounted.update(self._files(top))
-        unwatched = {top: list(self._files(top)) for top in self._unwatched}  # inner directories first
+        unwatched = {top: list(self._files(top, self._forgotten)) for top in self._unwatched}  # inner ones first
         for top, files in unwatched.items():
             for snapshot in self._snapshots[top]:
-                if not self._accounted.issuperset(files):
-                    self._compare(top, files, snapshot)
+                self._compare(files, snapshot)
+        self._account_for_inputs()
         for top, files in unwatched.items():
             self._report(top, top, files, UNSTORED)
         self.compared = [top for top, files in unwatched.items() if files]
@@ -146,16 +153,30 @@ class Places:
             except OSError:
                 yield full
 
-    def _compare(self, top: str, files: list[str], snapshot: _Snapshot) -> None:
+    def _account_for_inputs(self) -> None:
+        """Account for the unchanged files of each artifact that a run got as an input, if the cluster still has it."""
+        for state in self._agent.directory.glob(f"{STATE}/*"):
+            with suppress(OSError, ValueError):  # the files are then reported
+                files = InputFiles(state)
+                digest = bytes.fromhex(files.digest)
+                if digest and self._agent.manifest.thread_catalog.sharers(digest) and (paths := files.unchanged()):
+                    self._accounted.update(paths)
+                    self.inputs.append(digest)
+
+    def _compare(self, files: list[str], snapshot: _Snapshot) -> None:
         """Account for the files that a snapshot has. One whose listing cannot be read has none."""
-        self.current = top
+        self.current = top = snapshot.registration.path
+        prefix = os.path.join(top, "")
+        files = [path for path in files if path.startswith(prefix)]
+        if self._accounted.issuperset(files):
+            return
         try:
             listing = read_listing(self._agent, snapshot.records)
         except (SporeError, *DISK_ERRORS):
             return
         taken_ns = int(taken_at(snapshot.records[-1]) * 1e9)
-        prefix = os.path.join(top, "")
-        others = {path.removeprefix(prefix) for path in (*self._own, *self._accounted.intersection(files))}
+        skipped = (*self._own, *self._forgotten, *self._accounted.intersection(files))
+        others = {path.removeprefix(prefix) for path in skipped}
         hashed = self._agent.watches.hashed[top]
         terms = (top, listing, taken_ns, snapshot.restored_ns, others, hashed, nullcontext, self._until)
         differing = Comparison(*terms).differences()

@@ -15,11 +15,11 @@ DESTINATIONS = "destinations"  # of the mirrors that arrived without an agent
 
 def listed(name: str) -> list[str]:
     """Return the paths in a list. Raises OSError."""
-    try:
-        with open(os.path.expanduser(f"{FOLDER}/{name}"), "rb") as file:
-            return [path for path in os.fsdecode(file.read()).split("\0")[:-1] if path]
-    except (FileNotFoundError, NotADirectoryError):
+    location = os.path.expanduser(f"{FOLDER}/{name}")
+    if not os.path.exists(location):  # also if a service has inherited another user's $HOME
         return []
+    with open(location, "rb") as file:
+        return [path for path in os.fsdecode(file.read()).split("\0")[:-1] if path]
 
 
 def add_to_list(name: str, path: str) -> None:

@@ -21,16 +21,17 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 
+from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore
 from node.restore.artifacts import save_snapshot
 from node.restore.publication import Aside, private_folder, writable
 from node.restore.refresh import Refresh
 from node.restore.selection import Selection
-from node.run.restoring.input_files import InputFiles
 from node.run.restoring.tidying import tidy_top_level
 from node.watch.attempts import files_in
 from node.watch.checkpoints import NEVER_FINISHED
+from node.watch.input_files import InputFiles
 from node.workflows.get.download import fetch
 from protocol.errors import Code, code_of
 from storage.portable.attributes import set_mode
@@ -129,6 +130,7 @@ def _update_to_version(request: _Request, files: InputFiles, version: str) -> No
     if request.type == "watch":
         aside = Refresh(request.folder, Path(request.data))
     aside.move(outdated)
+    files.digest = "" if request.type == "watch" else request.digest
     files.finish(version, paths)
 
 
@@ -233,6 +235,8 @@ def _fetch_artifact(request: _Request, files: InputFiles, aside: Aside) -> list[
     else:
         staged = download
         paths = list(_unspared_files(request, staged, ""))
+        with suppress(CommandError), Client(Path(request.data)) as client:  # an older agent knows no places
+            client.ask("place", path=request.folder)
     # Record the paths first, so that a later version removes these files even if the move is interrupted.
     files.begin(paths)
     _move_into_place(request, staged, "", aside)

@@ -23,12 +23,12 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import moment
 from node.run.options import InputOption, Options
+from node.watch.input_files import STATE
 from node.workflows.errors import usage_errors
 from protocol.errors import Code
 
 POLL_SECONDS = 0.05
 RETRY_SECONDS = 0.5
-STATE = "inputs"  # in the data directory: a lock and a list of files for each input's path
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,4 +202,5 @@ def _refuse_inside(placed: _PlacedInput, stored: Sequence[Path]) -> None:
     for folder in stored:
         if placed.path.is_relative_to(folder):
             why = f"the input {placed.row['name']} would be in {folder}, whose files spore stores"
-            raise CommandError(f"{why}; name a directory outside it, as in --input NAME=DIR", EXIT_USAGE)
+            advice = "name a directory outside it, as in --input NAME=DIR, or end a watch with `spore unwatch`"
+            raise CommandError(f"{why}; {advice}", EXIT_USAGE)

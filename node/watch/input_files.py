@@ -10,21 +10,26 @@ from pathlib import Path
 
 from node.host.atomic_files import replace_file
 
+STATE = "inputs"  # in the data directory: a lock and a list of files for each input's path
+
 Signature = list[int]
 
 
 class InputFiles:
     """The list of files in `state`. A missing or damaged list is empty. Methods raise OSError."""
 
-    def __init__(self, state: Path, folder: str) -> None:
+    def __init__(self, state: Path, folder: str = "") -> None:
         self._state = state
         self._folder = folder
         self.version = ""  # empty during an update
+        self.digest = ""  # of an artifact, in hex
         self._signatures: dict[str, Signature] = {}
         with suppress(FileNotFoundError, ValueError, TypeError, KeyError):
             stored = json.loads(state.read_bytes())
             self.version = str(stored["version"])
             self._signatures = dict(stored["files"])
+            self._folder = folder or stored["folder"]
+            self.digest = stored["digest"]
 
     @property
     def paths(self) -> list[str]:
@@ -34,7 +39,12 @@ class InputFiles:
         """Whether the directory has this version, and none of its files has changed since."""
         if version != self.version or not self._signatures:
             return False
-        return all(known and self._signature(path) == known for path, known in self._signatures.items())
+        return len(self.unchanged()) == len(self._signatures)
+
+    def unchanged(self) -> list[str]:
+        """Return the absolute paths of the files that are as the input has brought them."""
+        signatures = self._signatures.items()
+        return [os.path.join(self._folder, path) for path, old in signatures if old and self._signature(path) == old]
 
     def begin(self, paths: Collection[str]) -> None:
         """Note the files that an update may create, in case it is interrupted."""
@@ -70,4 +80,5 @@ class InputFiles:
         """Replace the list, in memory and atomically on disk."""
         self.version = version
         self._signatures = signatures
-        replace_file(self._state, json.dumps({"version": version, "files": signatures}).encode())
+        content = {"version": version, "files": signatures, "folder": self._folder, "digest": self.digest}
+        replace_file(self._state, json.dumps(content).encode())
