@@ -6,7 +6,7 @@ from __future__ import annotations
 _TRAIN = b"""
 import dataclasses, importlib.util, multiprocessing, os, sys, zipfile
 import helpers.loss
-from spore_auto_resume import choice, identity, labels, ranks, resumption, sources
+from spore_auto_resume import check, choice, identity, labels, ranks, resumption, sources
 spec = importlib.util.spec_from_file_location("reward", os.path.join(sys.path[0], "reward.py"))
 spec.loader.exec_module(importlib.util.module_from_spec(spec))
 exec(os.environ.get("MEANWHILE", ""))
@@ -16,6 +16,10 @@ begun = resumption.begin("library", lambda: call, ranks.Ranks())
 print("begins at", begun.checkpoint.label.step if begun.checkpoint else 0, flush=True)
 if begun.checkpoint:
     open(begun.checkpoint.path, 'rb').read()
+try:
+    exec(os.environ.get("FIRST_STEP", ""))
+except Exception as error:
+    check.Check(begun, ranks.Ranks()).on_error(error, 0)
 import lazy
 worker = multiprocessing.get_context("fork").Process(target=__import__, args=["augment"])
 worker.start()

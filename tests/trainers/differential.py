@@ -24,6 +24,7 @@ from importlib import import_module
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import architectures
 import lightning
@@ -717,6 +718,17 @@ def rejection(call):
     assert run(script, SPORE_RESUME_ANYWAY=stopped[1].said.split()[-1]).steps == 3
 
 
+def rejected_folds(call):
+    """No fold can be resumed, and still the second retry finishes."""
+
+    def script():
+        for _fold in range(3):
+            changing(call, add_adapter)
+
+    if call is fit:
+        assert not outcome(script, term=33)[0]
+
+
 def unrelated_errors(call):
     """Only an error that the resume may have caused costs the checkpoint."""
 
@@ -730,10 +742,15 @@ def unrelated_errors(call):
         with suppress(OSError, RuntimeError):
             ANY_MODEL[call](net, rows(3))
 
+    def lose_a_rank_in_the_load():
+        torch.load = Mock(side_effect=RuntimeError("NCCL error: remote process exited"))
+        script()
+
     run(script, term=6)
     for error in (ConnectionError(), torch.OutOfMemoryError(), RuntimeError("CUDA error")):
         assert run(partial(script, error)).code == 0
-    assert run(partial(script, AttributeError())).code == 75
+    assert run(lose_a_rank_in_the_load).code == 0
+    assert run(partial(script, AttributeError("memory_bank"))).code == 75
     assert run(script).steps == 12
 
 

@@ -27,7 +27,7 @@ def attempt(project: Path, step: int, script: str = "train.py", **variables: str
     env |= auto_resume.environment(env, "run7")
     command = [sys.executable, script, str(outputs), str(step)]
     done = subprocess.run(command, env=env, cwd=project, capture_output=True, text=True, check=False)
-    assert done.returncode == 3, done.stderr
+    assert done.returncode == (75 if "FIRST_STEP" in variables else 3), done.stderr
     return int(done.stdout.split()[-1]), auto_resume.edited_files(files)
 
 
@@ -68,3 +68,12 @@ def test_a_label_of_0_5_0_is_compared_by_its_classes(step: int, code: str, resum
     call = replace(saved, details={}, old_details={"the training code": code})
     verdict = choose(call, Limit(20, 1), [Checkpoint("last.ckpt", saved)])
     assert (not verdict.objections) is resumes
+
+
+@pytest.mark.parametrize(("second_mistake", "beginning"), [("1 / 0", 6), ("typo", 0)])
+def test_edits_lift_a_rejection_until_a_failure_repeats(project: Path, second_mistake: str, beginning: int) -> None:
+    attempt(project, 6)
+    for mistake in ("typo", second_mistake):
+        attempt(project, 20, FIRST_STEP=mistake)
+        edit(project / "reward.py")
+    assert attempt(project, 20)[0] == beginning

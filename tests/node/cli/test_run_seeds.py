@@ -96,4 +96,4 @@ def test_damage_hides_no_other_rejection(tmp_path: Path, monkeypatch: pytest.Mon
         with (tmp_path / rejections.FILE).open("ab") as file:
             file.write(generator.choice([generator.randbytes(20), b'{"save": "', b"[]", b"7", b'{"save": 1}']))
         rejections.add(Label(step=step), "why", is_final=True)
-    assert rejections.read() == {rejections.key_of(Label(step=step)): "why" for step in range(100)}
+    assert rejections.read() == {rejections.key_of(Label(step=step)): ("why", True) for step in range(100)}

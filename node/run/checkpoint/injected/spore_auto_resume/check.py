@@ -24,7 +24,8 @@ EXIT_RETRY = 75  # as after a preemption, so that a scheduler repeats the line
 OPTIMIZER = "the optimizer"
 
 _LOADER = re.compile(r"_load_(from|optimizer|scaler|callback|rng)|deepspeed_load|_?restore_(modules|training)")
-_MACHINE_FAULT = re.compile(r"CUDA|CUBLAS|cuDNN|NCCL|gloo|memory|by signal|exited unexpectedly")
+_MACHINE_FAULT = re.compile(r"CUDA (\w+ )?error|CUBLAS|cuDNN|NCCL|gloo|by signal|exited unexpectedly")
+_NO_MEMORY = re.compile(r"(out of|allocate|shared|pin|enough) memory", re.IGNORECASE)
 
 
 def _state(model: Any, optimizers: Iterable[Any]) -> dict[str, str]:
@@ -69,7 +70,7 @@ class Check:
             if self._saved.tensors.get(weights.WRAPPER.sub("", name), "").endswith(str(not parameter.requires_grad)):
                 parameter.requires_grad = not parameter.requires_grad
         reason = self._ranks.gather(self._compare(_state(model, optimizers)) if self._ranks.rank == 0 else "")[0]
-        if reason and self._resumption.was_rejected and ANYWAY_VARIABLE in os.environ:
+        if reason and self._resumption.earlier_failure and ANYWAY_VARIABLE in os.environ:
             say(f"warning: --resume-anyway continues, although {reason}")
         elif reason:
             self._stop(reason)
@@ -106,17 +107,22 @@ class Check:
         return f"after the load, {faults[0]} ({len(faults)} in all differ)" if faults else ""
 
     def on_error(self, error: Exception, step: int) -> None:
-        """Reject the checkpoint if its load or its first step has failed. A fault of the machine is not its fault."""
-        is_in_load = any(_LOADER.match(each.name) for each in traceback.extract_tb(error.__traceback__))
+        """Reject the checkpoint if its load or its first step has failed. A fault of the machine is not its fault.
+
+        The reason has the error's place, and not its text, which may contain a secret.
+        """
+        frames = traceback.extract_tb(error.__traceback__)
+        is_in_load = any(_LOADER.match(each.name) for each in frames)
         is_external = isinstance(error, (OSError, MemoryError, ImportError)) or type(error).__module__ != "builtins"
-        is_unrelated = is_external or _MACHINE_FAULT.search(str(error))
+        is_related = is_in_load or not (is_external or _NO_MEMORY.search(str(error)))
         has_trained = step > self._saved.step and not self.is_pending
-        if self._path and not has_trained and (is_in_load or not is_unrelated):
+        if self._path and not has_trained and is_related and not _MACHINE_FAULT.search(str(error)):
             traceback.print_exc()
-            self._stop(f"resuming raised {type(error).__name__}")  # its text may contain a secret
+            frame = next((each for each in reversed(frames) if sources.is_users(each.filename)), frames[-1])
+            self._stop(f"resuming raised {type(error).__name__} in {frame.name}, line {frame.lineno}")
 
     def _stop(self, reason: str) -> NoReturn:
-        rejections.add(self._saved, reason, is_final=self._resumption.was_rejected)
+        rejections.add(self._saved, reason, is_final=reason == self._resumption.earlier_failure)
         say(f"warning: the trainer stops, and {self._path} is kept: {reason}")
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")

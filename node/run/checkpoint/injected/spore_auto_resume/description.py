@@ -19,6 +19,7 @@ from .labels import Label
 
 LIMIT = "the number of steps or epochs"
 LOOPS = "a variable of the loops around the call"
+MODEL = "the model"
 TRIAL = "the Optuna trial"
 OUTPUT = "the output directory"
 NUMBER = "the output directory's number"
@@ -36,7 +37,7 @@ def describe(model: Any, output: str, helpers: Iterable[object]) -> Label:
     directory, numberless_directory = identity.output_names(output)
     essentials = {
         "the run's name": run_name(),
-        "the model": [type(modules[0]).__name__, [(name, _shape(each)) for name, each in tensors.items()]],
+        MODEL: [type(modules[0]).__name__, [(name, _shape(each)) for name, each in tensors.items()]],
         "an activation, dropout or loss": list(map(repr, functions)),
         "an argument of the model or a layer": list(filter(None, map(_constructor_arguments, modules))),
         OUTPUT: numberless_directory,

@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from typing import NamedTuple
 
 from . import sources
 from .attempt import run_directories
 from .labels import Label
 
 FILE = ".spore-rejected"
+
+
+class Rejection(NamedTuple):
+    reason: str = ""
+    applies: bool = False  # or else the save gets another try
 
 
 def key_of(saved: Label) -> str:
@@ -24,12 +30,12 @@ def add(saved: Label, reason: str, is_final: bool) -> None:
         file.write(f"\n{json.dumps(entry)}\n")  # an earlier line may be torn
 
 
-def read() -> dict[str, str]:
-    """Return the reason for each rejected save, or "" if it gets another try."""
+def read() -> dict[str, Rejection]:
+    """Return the last rejection of each save."""
     reasons = {}
     with suppress(OSError, IndexError):
         for line in (run_directories()[0] / FILE).read_bytes().splitlines():
             with suppress(Exception):  # the line may contain anything
                 entry = json.loads(line)
-                reasons[entry["save"]] = "" if sources.edited(entry["sources"]) else str(entry["reason"])
+                reasons[entry["save"]] = Rejection(str(entry["reason"]), not sources.edited(entry["sources"]))
     return reasons

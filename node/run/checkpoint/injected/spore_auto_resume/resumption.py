@@ -29,10 +29,11 @@ from . import (
 )
 from .attempt import REMEDY, run_directories, say
 from .choice import Limit, Verdict, choose
-from .description import LIMIT, LOOPS, NUMBER, OUTPUT, TRIAL, differences, essential_differences
+from .description import LIMIT, LOOPS, MODEL, NUMBER, OUTPUT, TRIAL, differences, essential_differences
 from .identity import Identity
 from .labels import Checkpoint, Label
 from .ranks import Ranks
+from .rejections import Rejection
 
 REASONS_MAX = 4  # in one message
 
@@ -58,7 +59,7 @@ class Resumption:
     own: tuple[Checkpoint, ...] = ()  # all that the call has saved in earlier attempts
     is_declined: bool = False  # there is a checkpoint that the user may have expected it to resume from
     is_expected: bool = False  # but it is another model's, or `--again` repeats it
-    was_rejected: bool = False  # the checkpoint has failed its check before
+    earlier_failure: str = ""  # why the checkpoint has failed its check before
 
     def own_path(self, path: str) -> str:
         """Return where a checkpoint of an earlier attempt is now, as the run's directory may have moved."""
@@ -139,7 +140,7 @@ def _agree(library: str, resumption: Resumption | None, ranks: Ranks) -> Resumpt
     return replace(resumption, checkpoint=Checkpoint(path, label))
 
 
-def _decide(call: Call, rejected: Mapping[str, str]) -> Resumption | None:
+def _decide(call: Call, rejected: Mapping[str, Rejection]) -> Resumption | None:
     """Give a training call its label and its checkpoint. Returns None if it saves outside the run's directories."""
     directory = attempt.run_directory_of(call.output)
     if directory is None:
@@ -175,7 +176,7 @@ def _new_label(call: Call, saved: list[Label], earlier_calls: list[Label]) -> La
     )
 
 
-def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Mapping[str, str]) -> Resumption:
+def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Mapping[str, Rejection]) -> Resumption:
     """Continue the earlier call that this one repeats. A script's own choice of a checkpoint always wins."""
     verdict = choose(label, call.limit, found)
     if verdict is None or call.script_choice is False:
@@ -188,11 +189,19 @@ def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Map
     if call.objection:
         say(f"warning: spore does not pass {path} to the trainer, because {call.objection}; {REMEDY}")
         return Resumption(label, is_declined=True)
-    if reason := rejected.get(rejections.key_of(saved)):
-        verdict.objections.append(reason)
+    rejection = rejected.get(rejections.key_of(saved), Rejection())
+    # Each further fold would stop an attempt too, and so would the new saves of the folds before it.
+    marker = attempt.attempt_file(f"rejected-{label.attempt}-{label.essentials.get(MODEL)}")
+    if rejection.applies:
+        if not verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
+            with suppress(OSError):
+                marker.touch()
+        verdict.objections.append(rejection.reason)
+    elif saved.attempt != label.attempt and os.path.exists(marker):
+        verdict.objections.append("an earlier call could not resume the same kind of model")
     if verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
         return _decline(call, label, verdict)
-    return Resumption(continued, verdict.checkpoint, own, was_rejected=reason is not None)
+    return Resumption(continued, verdict.checkpoint, own, earlier_failure=rejection.reason)
 
 
 def _decline(call: Call, label: Label, verdict: Verdict) -> Resumption:
