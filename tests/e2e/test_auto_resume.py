@@ -12,9 +12,11 @@ import pytest
 from node.run.checkpoint import auto_resume
 from tests.support import released
 from tests.support.agents import running
+from tests.support.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.programs import OFFLINE, WITH_ONLY_LOOPBACK
 from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
+from tests.support.stub_trainer import PROJECT
 
 SCENARIOS = (
     "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only final_metrics"
@@ -95,3 +97,19 @@ def test_saving_an_earlier_model_again_is_not_starting_over(tmp_path: Path) -> N
             assert code == 3, machine.said()
         assert "two resumed from a/step-5.pt" in machine.said()  # the first that it loaded
         assert "warning" not in machine.said()
+
+
+def test_a_rejected_checkpoint_is_not_called_resumed_and_the_next_disk_starts_over(tmp_path: Path) -> None:
+    write_folder(tmp_path / "code", PROJECT)
+    with running({"keeper": {}}) as fleet, Machine(tmp_path / "disk") as machine:
+        machine.join(token_of(fleet), "rented")
+        train = ["env", "-C", tmp_path / "code", sys.executable, "train.py"]
+        assert machine.run("run7", [*train, machine.outputs, 6]) == 3
+        (tmp_path / "code/reward.py").write_text("FIXED = True")
+        machine.env["FIRST_STEP"] = "typo"
+        assert machine.run("run7", [*train, machine.outputs, 6]) == 75
+        assert "run7 resumed from" not in machine.said()
+        assert "resumed a checkpoint" not in machine.said().splitlines()[-1]
+        machine.outputs = machine.outputs.with_name("elsewhere")
+        assert machine.run("run7", [*train, machine.outputs, 2]) == 3
+        assert "step=6.ckpt: resuming raised NameError" in machine.said()

@@ -14,12 +14,14 @@ label = labels.Label(essentials={"rate": str(sys.argv[3:])})
 call = resumption.Call(sys.argv[1], label, choice.Limit(20, float("inf")), identity.Identity("", ""))
 begun = resumption.begin("library", lambda: call, ranks.Ranks())
 print("begins at", begun.checkpoint.label.step if begun.checkpoint else 0, flush=True)
+if "FIRST_STEP" in os.environ:
+    pending = check.Check(begun, ranks.Ranks())
 if begun.checkpoint:
     open(begun.checkpoint.path, 'rb').read()
 try:
     exec(os.environ.get("FIRST_STEP", ""))
 except Exception as error:
-    check.Check(begun, ranks.Ranks()).on_error(error, 0)
+    pending.on_error(error, 0)
 import lazy
 worker = multiprocessing.get_context("fork").Process(target=__import__, args=["augment"])
 worker.start()

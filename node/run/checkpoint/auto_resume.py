@@ -9,7 +9,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from node.run.checkpoint.injected.spore_auto_resume import ATTEMPT_VARIABLE, DECLINED, EDITED, EXPECTED, RESUMING
+from node.run.checkpoint.injected.spore_auto_resume import (
+    ATTEMPT_VARIABLE,
+    DECLINED,
+    EDITED,
+    EXPECTED,
+    RESUMING,
+    UNCHECKED,
+)
 
 SWITCH_VARIABLE = "SPORE_AUTO_RESUME"
 INJECTED = str(Path(__file__).resolve().with_name("injected"))
@@ -58,3 +65,8 @@ def is_resuming(command_files: Path | None) -> bool:
     Its saves then do not mean that the command started over, even if the run's newest checkpoint is a later model's.
     """
     return command_files is not None and (command_files / RESUMING).exists()
+
+
+def is_unchecked(command_files: Path | None) -> bool:
+    """Whether the model that spore has had the command load still awaits its check, or has failed it."""
+    return command_files is not None and (command_files / UNCHECKED).exists()

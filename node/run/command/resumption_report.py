@@ -35,8 +35,8 @@ class ResumptionReport:
         if len(names) > NAMES_MAX:
             edited += f" and {len(names) - NAMES_MAX} more"
         if names and edited != self._edited:
-            self._edited = edited
             self._say(f"warning: {self._run} {resumed_after_edits(edited)}")
+        self._edited = edited
         started_over = has_ignored_checkpoint or auto_resume.has_lost_progress(command_files)
         if (edited, started_over) != self._sent:
             with suppress(CommandError, TimeoutError):

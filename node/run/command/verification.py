@@ -121,6 +121,8 @@ class Verification:
             return {"state": runs.UNOBSERVED if error.code is Code.UNSUPPORTED_REQUEST else runs.SCANNING}
         except TimeoutError:
             return {"state": runs.SCANNING}
+        if auto_resume.is_unchecked(self._command_files):  # so a read proves nothing
+            verdict.update(state=runs.UNREAD, checkpoint=None, started_over_with=saved if has_declined else None)
         if verdict["state"] == runs.DOUBTFUL and saved is not None:  # the agent's own scan may have hidden the read
             verdict["state"] = runs.UNOBSERVED
         if verdict["state"] == runs.UNREAD and not is_automatic:

@@ -39,6 +39,7 @@ DECLINED = "declined"  # beside $SPORE_CHECKPOINTS_FILE, once spore has said why
 EXPECTED = "expected"  # instead, if that start loses nothing, as for the script's next model
 EDITED = "edited"  # beside $SPORE_CHECKPOINTS_FILE; lists the edited source files of the calls that spore resumed
 RESUMING = "resuming"  # beside $SPORE_CHECKPOINTS_FILE, while the latest training call is one that spore resumed
+UNCHECKED = "unchecked"  # beside $SPORE_CHECKPOINTS_FILE, while a loaded model awaits its check or has failed it
 SEEDS = "seeds"  # beside $SPORE_CHECKPOINTS_FILE; has the seed of each process that has a checkpoint
 
 # A library's module, and the module of this package that patches it.

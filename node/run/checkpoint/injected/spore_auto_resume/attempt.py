@@ -52,9 +52,14 @@ def report_resuming(is_resuming: bool) -> None:
     A script may train several models, and resume one from a checkpoint other than the run's newest. Without this
     marker, that call's saves would look as if the command had started over.
     """
+    mark(RESUMING, is_resuming)
+
+
+def mark(name: str, is_set: bool = True) -> None:
+    """Create or delete a marker in the attempt's temporary directory."""
     with suppress(OSError):
-        marker = attempt_file(RESUMING)
-        if is_resuming:
+        marker = attempt_file(name)
+        if is_set:
             marker.touch()
         else:
             marker.unlink()

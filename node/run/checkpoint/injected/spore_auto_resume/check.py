@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NoReturn
 
-from . import ANYWAY_VARIABLE, REQUIRED_VARIABLE, rejections, seeds, sources, weights
-from .attempt import say
+from . import ANYWAY_VARIABLE, EDITED, REQUIRED_VARIABLE, UNCHECKED, rejections, seeds, sources, weights
+from .attempt import mark, say
 from .labels import Checkpoint, Label
 from .ranks import Ranks
 from .resumption import Resumption
@@ -45,6 +45,8 @@ class Check:
         self._path, self._saved = resumption.checkpoint or Checkpoint("", Label())
         self._loaded: dict[str, str] = {}
         self.is_pending = resumption.checkpoint is not None
+        if self.is_pending:
+            mark(UNCHECKED)
 
     def label_for_save(self, model: Any, optimizers: Iterable[Any]) -> Label:
         """Return the call's label with the model's state. A save before the verdict must not hide a bad load."""
@@ -74,6 +76,7 @@ class Check:
             say(f"warning: --resume-anyway continues, although {reason}")
         elif reason:
             self._stop(reason)
+        mark(UNCHECKED, False)
 
     def _compare(self, current: dict[str, str]) -> str:
         """Return how the model differs from the saved one, or "". Say which tensors cannot be compared."""
@@ -122,6 +125,8 @@ class Check:
             self._stop(f"resuming raised {type(error).__name__} in {frame.name}, line {frame.lineno}")
 
     def _stop(self, reason: str) -> NoReturn:
+        mark(UNCHECKED)
+        mark(EDITED, False)
         rejections.add(self._saved, reason, is_final=reason == self._resumption.earlier_failure)
         say(f"warning: the trainer stops, and {self._path} is kept: {reason}")
         if os.environ.get(REQUIRED_VARIABLE) == "1":

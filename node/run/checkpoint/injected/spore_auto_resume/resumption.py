@@ -105,8 +105,7 @@ def begin(library: str, describe: Callable[[], Call], ranks: Ranks) -> Resumptio
     if resumption is None:
         return None
     if resumption.is_declined:
-        with suppress(OSError):
-            attempt.attempt_file(EXPECTED if resumption.is_expected else DECLINED).touch()
+        attempt.mark(EXPECTED if resumption.is_expected else DECLINED)
         if os.environ.get(REQUIRED_VARIABLE) == "1":
             raise SystemExit("spore: --require-resume stops the run")
     for own_seeds in ranks.gather(seeds.begin_call(resumes=bool(resumption.own))):
@@ -194,8 +193,7 @@ def _resumption(call: Call, label: Label, found: list[Checkpoint], rejected: Map
     marker = attempt.attempt_file(f"rejected-{label.attempt}-{label.essentials.get(MODEL)}")
     if rejection.applies:
         if not verdict.objections and path != os.environ.get(ANYWAY_VARIABLE):
-            with suppress(OSError):
-                marker.touch()
+            attempt.mark(marker.name)
         verdict.objections.append(rejection.reason)
     elif saved.attempt != label.attempt and os.path.exists(marker):
         verdict.objections.append("an earlier call could not resume the same kind of model")
