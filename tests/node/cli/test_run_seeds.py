@@ -40,6 +40,18 @@ if __name__ == "__main__":
             child = multiprocessing.get_context("spawn").Process(target=target)
             child.start()
             child.join()
+    elif "fork" in sys.argv:
+        import functools, spore_auto_resume.resumption
+        Process = multiprocessing.get_context("fork").Process
+        main = lambda role: globals()[role]()
+        for role in ("play", "train"):
+            child = {
+                "subclass": type(role, (Process,), {"run": lambda self: main(role)})(),
+                "keyword": Process(target=main, kwargs={"role": role}),
+                "partial": Process(target=functools.partial(main, role)),
+            }[sys.argv[2]]
+            child.start()
+            child.join()
     else:
         play() if "play" in sys.argv or os.getenv("ROLE") or os.getenv("RANK") else train()
 """
@@ -64,6 +76,9 @@ def attempt(project: Path, *command: str) -> tuple[list[str], list[str]]:
         "python main.py play; ROLE=1 python main.py; RANK=1 python main.py; python main.py",
         "python -m main play; python -m main --epochs $$ --out out/$(date +%s%N)",
         "python main.py spawn",
+        "python main.py fork subclass",
+        "python main.py fork keyword",
+        "python main.py fork partial",
     ],
 )
 def test_only_the_trainer_repeats_its_randomness(tmp_path: Path, line: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 
 from . import SEEDS
@@ -105,8 +106,10 @@ def _after_fork() -> None:
             "torch": lambda module: module.get_rng_state().tolist(),
         }
         inherited = {name: states[name](sys.modules[name]) for name in parent.unseeded() if name in states}
-        child = getattr(sys._getframe(1).f_locals.get("process_obj"), "__dict__", {})  # multiprocessing/popen_fork.py
-        target = [parent.target, getattr(child.get("_target"), "__name__", ""), identity.simplified(child.get("_args"))]
+        child = sys._getframe(1).f_locals.get("process_obj")  # multiprocessing/popen_fork.py
+        given = getattr(child, "__dict__", {})
+        call = partial(given.get("_target") or type(child), *given.get("_args", ()), **given.get("_kwargs", {}))
+        target = [parent.target, getattr(call.func, "__name__", ""), identity.simplified([call.args, call.keywords])]
         process = Process(target, int(identity.digest([parent.salt, inherited]), 16))
         for name in inherited:
             process.start(name, process.seed % HALF)
