@@ -60,7 +60,7 @@ def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) ->
         pytest.param(
             "new_trial required_and_anyway again unseeded data_in_files wrappers schedules open_steps own_saves"
             " subclass forked_child given_tensors unchanged_torch rejection unrelated_errors forked_workers"
-            " fresh_unless_resumed unreadable_tensors rejected_folds",
+            " fresh_unless_resumed unreadable_tensors rejected_folds rounded_epochs",
             id="rest",
             marks=pytest.mark.soak,
         ),

@@ -7,8 +7,9 @@ _TRAIN = b"""
 import dataclasses, importlib.util, multiprocessing, os, sys, zipfile
 import helpers.loss
 from spore_auto_resume import check, choice, identity, labels, ranks, resumption, sources
-spec = importlib.util.spec_from_file_location("reward", os.path.join(sys.path[0], "reward.py"))
+spec = importlib.util.spec_from_file_location("reward", os.path.join(sys.path[0], "reward" + ".py"))
 spec.loader.exec_module(importlib.util.module_from_spec(spec))
+exec(open("settings.py").read())
 exec(os.environ.get("MEANWHILE", ""))
 label = labels.Label(essentials={"rate": str(sys.argv[3:])})
 call = resumption.Call(sys.argv[1], label, choice.Limit(20, float("inf")), identity.Identity("", ""))
@@ -31,5 +32,5 @@ with zipfile.ZipFile(f"{sys.argv[1]}/step={saved.step}.ckpt", "w") as archive:
     archive.writestr("archive/data.pkl", saved.text())
 sys.exit(3)
 """
-IMPORTED = ("helpers/__init__.py", "helpers/loss.py", "reward.py", "lazy.py", "augment.py")
+IMPORTED = ("helpers/__init__.py", "helpers/loss.py", "reward.py", "lazy.py", "augment.py", "settings.py")
 PROJECT = {"train.py": _TRAIN, "unused.py": b"", **dict.fromkeys(IMPORTED, b"")}

@@ -729,6 +729,18 @@ def rejected_folds(call):
         assert not outcome(script, term=33)[0]
 
 
+def rounded_epochs(call):
+    """A call that ends at epoch 1.3599999999999999 of 1.36 has finished, so it trains again after an edit."""
+
+    def script():
+        import_module("spore_auto_resume.sources").note("loss.py")
+        train(Net(), (rows(3) * 7)[:100], epochs=1.36)
+
+    for text in ("wrong", "fixed") if call is train else ():
+        Path("loss.py").write_text(text)
+        assert run(script).steps == 34
+
+
 def unrelated_errors(call):
     """Only an error that the resume may have caused costs the checkpoint."""
 

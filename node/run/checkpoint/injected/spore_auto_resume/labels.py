@@ -121,7 +121,7 @@ def _read_transformers(path: Path) -> dict[str, Any]:
     return {
         **state["stateful_callbacks"][KEY],
         "step": int(state["global_step"]),
-        "epoch": float(state["epoch"]),
+        "epoch": max(float(state["epoch"]), state["stateful_callbacks"][KEY].get("epoch", 0)),
         "needs": [os.path.basename(best)] if best else [],
         "is_full": any(any(path.glob(pattern)) for pattern in OPTIMIZER_STATES),
     }

@@ -37,9 +37,23 @@ def note(file: str) -> None:
     with suppress(Exception):
         if is_users(file) and os.path.isfile(file):
             name = os.path.relpath(file, _BASE)
-            _checksums.setdefault(name, _checksum(name))
+            if name in _checksums:
+                return
+            _checksums[name] = _checksum(name)
+            _note_executed(file)
             with open(f"{_WORKERS_LIST}{sys.modules['multiprocessing'].parent_process().pid}", "a") as names:
                 names.write(f"{os.path.abspath(file)}\n")
+
+
+def _note_executed(file: str) -> None:
+    """If a file runs code without importing it, note the Python files that it names."""
+    with open(file, errors="replace") as source:
+        text = source.read()
+    if "exec(" in text or "run_path(" in text:
+        for word in text.replace("'", '"').split('"'):
+            if word.endswith(".py"):
+                note(word)
+                note(os.path.join(os.path.dirname(file), word))
 
 
 def _checksum(name: str) -> int | None:
