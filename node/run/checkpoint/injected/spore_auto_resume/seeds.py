@@ -10,11 +10,12 @@ import re
 import sys
 from contextlib import suppress
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from . import SEEDS, randomness
-from .attempt import attempt_file, attempt_id, run_name
+from .attempt import attempt_file, attempt_id, run_name, say
 from .identity import VARYING, digest, is_incidental, portable
 
 COMMAND = "command.json"  # the words of the command, their digest, and the names of the variables that it inherits
@@ -77,6 +78,8 @@ def begin_call(resumes: bool) -> dict[str, str]:
     atexit.unregister(use_up)  # only the end of the call now shows that the process needs no retry
     with suppress(Exception):
         if (process := randomness.process) is not None:
+            if process.is_restored and not process.has_resumed and import_module("multiprocessing").active_children():
+                say("the trainer has repeated its first random numbers; draw any seeds for its workers from `secrets`")
             process.begin_call(resumes)
             return dict.fromkeys(_names(process), str(process.seed))
     return {}
