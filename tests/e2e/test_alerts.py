@@ -227,6 +227,7 @@ def test_edited_files_are_named_and_only_a_run_that_starts_over_raises_an_alert(
         assert f"warning: run7 {notice}" in machine.said()
         assert notice in machine.said().splitlines()[-1]
         fleet.until(lambda: f"attempt 2 {notice}" in fleet.spore("keeper", "runs", "run7").stdout, "the edit is listed")
+        fleet.until(lambda: webhook.about("run_failed", "run7"), "the keeper has read its alert settings")
         assert not webhook.about("run_went_backwards", "run7", "firing")
 
         assert machine.run("run7", [*train, 10, "another rate"]) == 3  # it has caught up at once
