@@ -126,7 +126,7 @@ class TemporaryNames:
     def on_acknowledged(self, event: Acknowledged) -> None:
         """Stop treating names as new once a user relies on them. An earlier rename still takes effect."""
         names = {event.name} if event.name else {*self._created, *self._inherited}
-        for name in names.difference(self._renames):
+        for name in sorted(names.difference(self._renames)):
             self._created.pop(name, None)
             self._inherited.pop(name, None)
 
