@@ -206,7 +206,7 @@ class Capture:
         if is_checked:
             return self._read_closed_file(file, old, _UNCHECKED, was_written_recently)
         self._require_settled(file, age_ns)
-        self.moment.postpone_if_later(path, status)
+        self.moment.postpone_if_later(file, old)
         return self._read_closed_file(file, old, self._check_format(file), was_written_recently)
 
     def _has_only_new_stamp(self, fd: int, old: Entry, status: os.stat_result) -> bool:

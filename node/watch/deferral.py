@@ -9,6 +9,7 @@ from protocol.errors import Code, Reason
 
 OPEN = Reason(Code.FILE_IN_USE, "is open for writing")
 CHANGING = Reason(Code.FILE_CHANGING, "is still changing")
+POSTPONED = Reason(Code.FILE_CHANGING, "was written after the snapshot began")  # the rest of its save waits too
 PACED = Reason(Code.QUEUED, "has changed since its last copy, and is copied periodically")
 QUEUED = Reason(Code.QUEUED, "waits for the next snapshot")
 NAME_TOO_LONG = Reason(Code.UNSUPPORTED_FILE, "is unfinished, and its name is too long for a copy; rename it")

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from node.ingest.checkpoints.names import is_log
 from node.watch import content
-from node.watch.deferral import CHANGING, Deferred
+from node.watch.deferral import POSTPONED, Deferred
 from node.watch.file_store import SECOND_NS, SourceFile
 from node.watch.save_names import resembles_save
 from storage.blobstore.leases import OpenState
@@ -49,7 +49,8 @@ class Moment:
         self._postponed: set[str] = set()
         self._postponed_before: set[str] = set()  # by the last update
         self.read_sizes: dict[str, float] = {}  # of this update's files; infinite if one read is enough
-        self.is_after_scan = False  # a log may therefore name a file that the scan did not find
+        self.is_after_scan = False  # the update may therefore say that an item is done, and lack its file
+        self.is_repeated = False  # the update scans again for such files, and leaves deletions to the next one
         self._is_outdated = False  # the update has a change from after the moment
 
     @cached_property
@@ -64,8 +65,9 @@ class Moment:
     def _has_other_clock(self) -> bool:
         return may_be_remote(Path(self._root))
 
-    def clear(self) -> None:
-        """Forget the update that has ended."""
+    def clear(self, is_repeated: bool = False) -> None:
+        """Forget the update, or the pass of it, that has ended."""
+        self.is_repeated = is_repeated
         self._stats = {}
         self._may_postpone = False
         self._postponed_before = self._postponed
@@ -76,14 +78,13 @@ class Moment:
     def begin(self, live: Collection[str], is_urgent: bool) -> None:
         """Take the moment of a new update. A snapshot that somebody waits for postpones no file."""
         self._take(live)
-        self._may_postpone = bool(self.unread()) and not (is_urgent or self._has_other_clock)
+        self._may_postpone = bool(self.is_repeated or self.unread()) and not (is_urgent or self._has_other_clock)
 
     def renew(self, live: Collection[str]) -> None:
         """Take the moment again if the update has a later change, or has found another live file."""
         if self._is_outdated or not self._paths.issuperset(live):
-            sizes = _sizes(self._stats)
             self._take(live)
-            self.is_after_scan |= sizes != _sizes(self._stats)
+            self.is_after_scan = True
 
     def _take(self, live: Collection[str]) -> None:
         """Stat the `live` files and the recent logs until two passes agree, which proves that they had those sizes.
@@ -140,12 +141,20 @@ class Moment:
         is_appended = old is None or (old.size <= then.st_size and content.has_content(file.fd, old))
         return file._replace(status=then, writer=OpenState.PRESENT) if is_appended else file
 
-    def postpone_if_later(self, path: str, status: os.stat_result) -> None:
-        """Raise Deferred once for a new file from after the moment, so that the moment can stay before the scan."""
-        is_later = self._may_postpone and not self._is_outdated and status.st_ctime_ns >= self._time_ns
-        if is_later and not (self._listing.get(path) or resembles_save(path) or path in self._postponed_before):
+    def postpone_if_later(self, file: SourceFile, old: Entry | None) -> None:
+        """Raise Deferred for a file from after the moment, so that the moment can stay before the scan.
+
+        No file starves, because the first pass postpones only new files, and each only once.
+        """
+        path = file.path
+        is_later = self._may_postpone and not self._is_outdated and file.status.st_ctime_ns >= self._time_ns
+        may_wait = self.is_repeated or not (old or path in self._postponed_before)
+        if not (is_later and may_wait) or resembles_save(path):
+            return
+        is_appended = old is not None and old.size < file.status.st_size and content.has_content(file.fd, old)
+        if not is_appended:
             self._postponed.add(path)
-            raise Deferred(CHANGING, 0.05)
+            raise Deferred(POSTPONED, 0.05)
 
     def note_read(self, path: str, written_ns: int) -> None:
         """Note that the update has read a file in the state of the time `written_ns`."""

@@ -52,6 +52,12 @@ class Rechecks:
         else:
             self._missed_events = True
 
+    def has_unlisted_writes(self) -> bool:
+        """Whether the listing lacks a file that had an event just before the last scan, or since."""
+        self.read_events()
+        unlisted = (path for path in self.written | self._suspects if self._listing.get(path) is None)
+        return any(os.path.lexists(f"{self._access.root}/{path}") for path in unlisted)
+
     def mark_outdated(self, is_full: bool, is_urgent: bool, stop: Callable[[], bool]) -> set[str]:
         """Mark the entries whose files must be read again despite an equal stamp, and return their directories.
 

@@ -115,7 +115,8 @@ class RunReader(ChangeReader):
         """Find the saves first, because the directory of a save is listed only with its files."""
         self._capture.save_gate.begin_update()
         for folder, found in folders.items():
-            if found.removed or folder not in self._listing.folders:  # either may say that an item is done
+            has_deletions = found.removed and not self._capture.moment.is_repeated
+            if has_deletions or folder not in self._listing.folders:  # either may say that an item is done
                 self._capture.moment.note_read(folder, self._mtime_ns(folder))
         self._saves = self._finder.saves_in(folders, self._update.checkpoints)
         of_saves = {entry.path for save in self._saves for entry in save.folders}

@@ -143,16 +143,15 @@ class Snapshotter:
         return hints
 
     def _read_one_moment(self, hints: Hints, only_for_checkpoints: bool, is_root_replaced: bool) -> UnclosedFiles:
-        """Scan and read, and do so again if files keep appearing that the logs may already name."""
+        """Scan and read, and do so again if the listing may lack a new file that is older than another change."""
         update = self._update
         moment = self.capture.moment
-        files_before = self.listing.files
         unclosed = self._scan_and_read(hints, only_for_checkpoints, is_root_replaced)
         must_end = update.saved or update.partial or update.trouble or self.capture.settings.urgent
-        if must_end or not moment.is_after_scan or self.listing.files <= files_before:
+        if must_end or not moment.is_after_scan or not self.rechecks.has_unlisted_writes():
             return unclosed
-        hints = dict.fromkeys(map(parent_of, moment.read_sizes), False) | self.rescans()
-        moment.clear()
+        hints = self.rescans()
+        moment.clear(is_repeated=True)
         update.pending.clear()
         return self._scan_and_read(hints, False, is_root_replaced)
 
@@ -254,7 +253,8 @@ class Snapshotter:
             staging.flush()
             raise
         staging.flush()
-        self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)
+        if not self.capture.moment.is_repeated:
+            self._removals.apply(removed, self._update, staging.settings.urgent, is_root_replaced)
         self.outside_links.forget_unlisted(self.listing)
         # Stores the files in lost or wasteful parts again.
         reader.relocate(self._parts_to_replace(staging.settings.urgent))

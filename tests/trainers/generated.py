@@ -201,7 +201,7 @@ class BatchJob:
         self.ending = ending
         self.results = RESULTS[seed % len(RESULTS)]
         self.notes = NOTES[seed % len(NOTES)]
-        if self.results == "files" and " " not in self.notes:  # the order is kept only if one of the two is appended to
+        if (self.results, self.notes) == ("files", "database"):  # a database is copied after the scan for new files
             self.notes = choose(NOTES[:3])
         self.result_folder = self.top / choose(["", "a", "z"])
         self.note_folder = self.top / choose(["", "m"])

@@ -238,6 +238,44 @@ def test_files_that_grow_during_an_update_are_stored_as_they_were_at_one_moment(
     assert len(files) == has_item_files
 
 
+@pytest.mark.parametrize("note", ["queue", "marker", "counter"])
+def test_an_item_that_is_done_during_a_scan_has_its_file(run, monkeypatch, note):
+    run.saved_earlier("a/first.png", "z/position", *(f"z/{item}.queue" for item in range(9)))
+    items = list(range(9))
+
+    def do_item(folder):
+        if folder != "z" or not items:
+            return
+        item = items.pop(0)
+        write(run.top / f"a/{item}.png", NEW)
+        if note == "queue":
+            (run.top / f"z/{item}.queue").unlink()
+        else:
+            write(run.top / ("z/position" if note == "counter" else f"z/{item}.marker"), bytes([item]) * len(OLD))
+        for path in (f"a/{item}.png", "z/position"):
+            run.snapshotter.rechecks.note_event(path)
+        time.sleep(0.02)  # a tick of the clock
+
+    monkeypatch.setattr(run.snapshotter.scanner, "_entering", do_item)
+    run.update()
+    files = run.files()
+    done = [item for item in range(9) if f"z/{item}.queue" not in files or f"z/{item}.marker" in files]
+    last = files["z/position"][0] if note == "counter" else max(done)
+    assert f"a/{last}.png" in files
+
+
+def test_a_save_from_after_the_moment_keeps_its_small_file(run, monkeypatch):
+    run.saved_earlier("train.log", "state-1.chk", "meta-1.json")
+    append(run.top / "train.log")
+    save = {"state-2.chk": NEW, "meta-2.json": b"{}"}
+    with monkeypatch.context() as patch:
+        patch.setattr(run.snapshotter.scanner, "_entering", lambda _: [write(run.top / n, save[n]) for n in save])
+        run.update()
+    assert len(save.keys() & run.files().keys()) != 1
+    run.update()
+    assert save.items() <= run.files().items()
+
+
 def test_a_log_that_is_rewritten_after_the_moment_is_not_cut(run, monkeypatch):
     write(run.top / "table.csv", LINE)
     run.update()
