@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from node.ipc.client import Client
 from tests.support.agents import running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.network_volume import network_volume
@@ -109,6 +110,39 @@ def test_the_next_run_takes_over_the_trash_of_a_stopped_one(tmp_path):
         assert train(gpu, "second", 1).wait() == 0, gpu.said()
         assert entries
         assert entries <= {path.name for path in gpu.node_of("second").glob("**/trash/*")}
+
+
+@soak
+def test_a_run_goes_back_to_a_save_that_was_retired_while_its_volume_was_away(tmp_path):
+    volume = tmp_path / "volume"
+
+    def has_listing():
+        contents = (path.read_bytes() for path in gpu.node_of("run").glob("files/.spore/versions/*"))
+        return any(b"checkpoint-3" in each for each in contents if len(each) < SAVE_BYTES)
+
+    with Machine(tmp_path / "gpu") as gpu, Machine(tmp_path / "other") as other:
+        gpu.to = ("--to", str(volume))
+        wait = 'touch "$0/began"; until test -e "$0/end"; do sleep 0.2; done'
+        job = gpu.start("run", ["sh", "-c", wait, tmp_path])
+        gpu.until((tmp_path / "began").exists, "the program runs")
+        away = volume.rename(tmp_path / "away")
+        with Client(gpu.node_of("run")) as client:
+            for step in range(1, 8):
+                save_checkpoint(gpu.outputs, step, SAVE_BYTES)
+                shutil.rmtree(gpu.outputs / f"checkpoint-{step - 1}", ignore_errors=True)
+                gpu.until(lambda n=step: n in [r["step"] for r in client.ask("snapshots", name="run")], "it is noticed")
+                if step == 3:
+                    good = client.ask("snapshots", name="run")[0]["snapshot"]
+                    gpu.until(has_listing, "its listing has left the WAL")
+            gpu.until(lambda: good not in str(client.ask("snapshots", name="run")), "it is retired")
+        away.rename(volume)
+        (tmp_path / "end").touch()
+        assert job.wait() == 0, gpu.said()
+        assert gpu.spore("restore", "run", "--rollback", good, *gpu.to) == 0, gpu.said()
+        assert other.spore("restore", "run", tmp_path / "look", *gpu.to) == 0, other.said()
+        assert (tmp_path / "look/checkpoint-3/model.safetensors").exists()
+        assert gpu.spore("rm", "run", "--history", "--purge", "--yes", *gpu.to) == 0
+        assert not [*gpu.node_of("run").glob("**/trash/*")]
 
 
 @pytest.mark.parametrize("trash_percent", [0, 10])

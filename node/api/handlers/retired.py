@@ -24,7 +24,7 @@ from protocol.composites import is_index
 from protocol.errors import Code, Reason, SporeError, reason_of
 from protocol.events import AdoptRecords
 from protocol.holds import Hold
-from protocol.names import INDEX_KIND
+from protocol.names import INDEX_KIND, called
 from protocol.retention.backup_retention import rank_steps, retired_series
 from protocol.retention.retired import Recoverable, is_retired, kept_ids, recoverable
 from protocol.streams import holding
@@ -189,6 +189,10 @@ class RetiredHandler:
                 with agent.blobstore.trash.protected(*(record.digest for record in each.records)):
                     for record in each.records:
                         await self._adopt(search, record)
+                is_unsent = any(record.name not in search.buckets for record in each.records)
+                if is_unsent and agent.core.ctx.excluded and agent.core.backlog.is_alone:  # `--to` has no backup task
+                    for uploads in agent.external.buckets.each.values():
+                        await uploads.streams.upload_once(called(each.index.name))
             yield
             undoing.pop_all()
 

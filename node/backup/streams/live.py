@@ -464,6 +464,15 @@ class BucketStreams:
         retired = (each for each in backup.documents if each.is_removed or is_retired(epochs, backup, each.index))
         return [record for each in retired for record in each.records if inventory.locate(record)]
 
+    async def upload_once(self, stream: str) -> None:
+        """Upload the kept snapshots that the bucket lacks, and prune nothing. Raises BucketError and StoreError."""
+        sending = self._uploads.sending
+        await sending.open()
+        copier = StreamCopier(self._context, stream, sending.target, sending.run)
+        await copier.survey()
+        if not await copier.upload():
+            raise BucketError(f"a snapshot of {stream} could not be read for its upload; run the command again")
+
     async def exchange_controls(self, stream: str) -> Inventory:
         """Store the control records that the bucket lacks, and return a listing from after that. Raises BucketError."""
         sending = self._uploads.sending

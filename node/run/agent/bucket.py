@@ -31,7 +31,9 @@ from node.pki.identity import IdentityError, init_identity
 from node.workflows import HOSTS_FILE
 from node.workflows.background import has_identity, is_locked
 from node.workflows.errors import usage_errors
+from protocol.collector.entries import group_prefix
 from protocol.errors import Code
+from protocol.streams.summary import stream_of
 
 BEAT_SECONDS = 5.0  # a day of beats costs about ten cents on S3
 SILENT_SECONDS = 3 * BEAT_SECONDS  # a writer that misses this many beats is gone
@@ -61,6 +63,25 @@ def _take_over_trash(directory: Path) -> None:
             with suppress(OSError):
                 for entry in trash.iterdir():
                     os.renames(entry, directory / TRASH / entry.name)
+
+
+def link_trash(directory: Path, run: str) -> None:
+    """Give a temporary node this machine's trash of a run, which has the saves that never reached the bucket."""
+    for entry in directory.parent.glob(f"[!.]*/{_trash_pattern(run)}"):
+        with suppress(OSError):
+            (directory / TRASH).mkdir(parents=True, exist_ok=True)
+            os.link(entry, directory / TRASH / entry.name)
+
+
+def purge_trash(data: Path, location: Location, run: str) -> None:
+    """Delete a run's entries from the trash of its node on this machine."""
+    for entry in (data / "runs" / _node_name(location, run)).glob(_trash_pattern(run)):
+        with suppress(OSError):
+            entry.unlink()
+
+
+def _trash_pattern(run: str) -> str:
+    return f"{TRASH}/*-{group_prefix(stream_of(run))}*-*"
 
 
 def _node_name(location: Location, run: str) -> str:

@@ -1,7 +1,7 @@
 """`--to` of `restore`, `runs` and `logs`: a temporary node that knows runs from their bucket, for one command.
 
 The node never runs a scheduled backup, so it prunes nothing while the run may be live on another machine. It uploads
-only holds and the result of a rollback.
+only holds, the result of a rollback, and their snapshots if only this machine has them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,15 @@ from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Info
 from node.restore.retired import retired_snapshots
 from node.restore.workflow import advice_on_damage
-from node.run.agent.bucket import LEASES, POLL_SECONDS, BucketLease, DamagedLeaseError, prepare_node, run_names
+from node.run.agent.bucket import (
+    LEASES,
+    POLL_SECONDS,
+    BucketLease,
+    DamagedLeaseError,
+    link_trash,
+    prepare_node,
+    run_names,
+)
 from node.run.logs import print_log, print_note
 from node.workflows.adopt import adopt_stream
 from node.workflows.background import ensure_agent
@@ -254,6 +262,7 @@ def _temporary_node(data: Path, location: Location, run: str) -> Iterator[Path]:
     with _cleanup_on_signals():
         try:
             prepare_node(directory, location, uploads=False)
+            link_trash(directory, run)
             ensure_agent(directory)
             yield directory
         finally:

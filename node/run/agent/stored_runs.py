@@ -16,7 +16,7 @@ from node.backup.streams.targets import BucketTarget
 from node.ipc.errors import CommandError
 from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
-from node.run.agent.bucket import BucketLease, run_names
+from node.run.agent.bucket import BucketLease, purge_trash, run_names
 from node.run.agent.bucket_access import bucket_at
 from node.run.logs import print_note
 from node.workflows.offline_views import records_view
@@ -42,13 +42,14 @@ NOT_DELETED = Reason(Code.CONFLICT, "a hold, a damaged object or a slow bucket h
 def stored_runs(data: Path, url: str) -> Iterator[StoredRuns]:
     """Open a bucket. Raises CommandError, also for the block's BucketError."""
     with bucket_at(url, data) as location, closing(open_bucket(location)) as bucket:
-        yield StoredRuns(location, BucketTarget(bucket))
+        yield StoredRuns(data, location, BucketTarget(bucket))
 
 
 class StoredRuns:
     """The runs that `spore run --to` has stored in one bucket. Methods raise BucketError."""
 
-    def __init__(self, location: Location, target: BucketTarget) -> None:
+    def __init__(self, data: Path, location: Location, target: BucketTarget) -> None:
+        self._data = data
         self._location = location
         self._target = target
         self.names = run_names(location)
@@ -116,6 +117,8 @@ class StoredRuns:
                     row["remaining"] += [{"name": archive.folder, "why": NOT_DELETED}]
             if request.purge and not (request.history or row["remaining"]):
                 _record_deletion(run, archives, indexes)
+        if request.purge and plan.may_purge:
+            purge_trash(self._data, self._location, name)
         return [row]
 
 
