@@ -226,7 +226,7 @@ def in_the_way(view: StreamView, rotation: Rotation) -> list[DeletedRun]:
         needed = (pending for pending in waiting if not view.trash.hides(pending.record))
         full = {node for pending in needed for node in rotation.full_nodes(pending, records)}
         holders = {held.node for record in records for held in backlog.copies_of(record.digest)}
-        disks = [view.members.alive[node] for node in full & holders]
+        disks = [view.members.alive[node] for node in sorted(full & holders)]
         if is_full and any(backlog.has_bytes(record.digest) for record in records):
             disks.append(view.members.own)
         if any(may_help(view, row) for row in disks):
