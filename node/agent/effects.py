@@ -26,12 +26,14 @@ from protocol import events as e
 from protocol.collector.admission import dropped_numbers
 from protocol.collector.snapshots import Retired
 from protocol.effects import Report
+from protocol.fleet import WATCH_KIND
 from protocol.gossip.rumors import pages
 from protocol.messages import Lacking, Prints, RowsMessage
 from protocol.names import is_composite
 from protocol.replication.lineage import is_database
+from protocol.streams.output import is_output
 from protocol.values import Batch, Digest, NodeId, Record, Rows
-from storage.blobstore.trash import Dropped
+from storage.blobstore.trash import Dropped, TrashReason
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -76,7 +78,7 @@ class EffectExecutor:
             case f.Send():
                 self.context.sessions.send(effect.peer, effect.message)
             case f.Release():
-                self.context.committer.release(effect.records)
+                self._release(effect.records)
             case f.Answer():
                 self._answer(effect)
             case f.Report():
@@ -239,6 +241,22 @@ class EffectExecutor:
         self._recording.add(task)
         if len(self._recording) == 1:
             await asyncio.wait([task], timeout=RECORD_SECONDS_MAX)
+
+    def _release(self, records: tuple[Record, ...]) -> None:
+        """Release WAL entries. Those of an unsent, retired snapshot may have the only copy of its listing."""
+        context = self.context
+        watched = (each for each in records if each.kind == WATCH_KIND and not is_output(each.name))
+        retired = filter(context.core.streams.retirements.covers, watched)
+        if logged := [each for each in retired if not context.manifest.places(each.digest)]:
+            context.unlinking.add(context.spawn(self._trash_and_release(logged, records)))
+        else:
+            context.committer.release(records)
+
+    async def _trash_and_release(self, logged: list[Record], records: tuple[Record, ...]) -> None:
+        blobstore = self.context.blobstore
+        for record in filter(blobstore.trash.admission.keeps, logged):
+            await self.context.in_thread(blobstore.trash_logged, Dropped(record, TrashReason.PART))
+        self.context.committer.release(records)
 
     def _start_unlink(self, effect: f.Unlink) -> None:
         """Join the parts that one commit has dropped, so that they share the thread switches and directory syncs."""

@@ -112,29 +112,28 @@ def test_the_next_run_takes_over_the_trash_of_a_stopped_one(tmp_path):
         assert entries <= {path.name for path in gpu.node_of("second").glob("**/trash/*")}
 
 
+def retired_third_save(gpu, node):
+    with Client(node) as client:
+        for step in range(1, 8):
+            save_checkpoint(gpu.outputs, step, SAVE_BYTES)
+            shutil.rmtree(gpu.outputs / f"checkpoint-{step - 1}", ignore_errors=True)
+            gpu.until(lambda n=step: n in [r["step"] for r in client.ask("snapshots", name="run")], "it is noticed")
+            if step == 3:
+                good = client.ask("snapshots", name="run")[0]["snapshot"]
+        gpu.until(lambda: good not in str(client.ask("snapshots", name="run")), "it is retired")
+    return good
+
+
 @soak
 def test_a_run_goes_back_to_a_save_that_was_retired_while_its_volume_was_away(tmp_path):
     volume = tmp_path / "volume"
-
-    def has_listing():
-        contents = (path.read_bytes() for path in gpu.node_of("run").glob("files/.spore/versions/*"))
-        return any(b"checkpoint-3" in each for each in contents if len(each) < SAVE_BYTES)
-
     with Machine(tmp_path / "gpu") as gpu, Machine(tmp_path / "other") as other:
         gpu.to = ("--to", str(volume))
         wait = 'touch "$0/began"; until test -e "$0/end"; do sleep 0.2; done'
         job = gpu.start("run", ["sh", "-c", wait, tmp_path])
         gpu.until((tmp_path / "began").exists, "the program runs")
         away = volume.rename(tmp_path / "away")
-        with Client(gpu.node_of("run")) as client:
-            for step in range(1, 8):
-                save_checkpoint(gpu.outputs, step, SAVE_BYTES)
-                shutil.rmtree(gpu.outputs / f"checkpoint-{step - 1}", ignore_errors=True)
-                gpu.until(lambda n=step: n in [r["step"] for r in client.ask("snapshots", name="run")], "it is noticed")
-                if step == 3:
-                    good = client.ask("snapshots", name="run")[0]["snapshot"]
-                    gpu.until(has_listing, "its listing has left the WAL")
-            gpu.until(lambda: good not in str(client.ask("snapshots", name="run")), "it is retired")
+        good = retired_third_save(gpu, gpu.node_of("run"))
         away.rename(volume)
         (tmp_path / "end").touch()
         assert job.wait() == 0, gpu.said()
@@ -143,6 +142,19 @@ def test_a_run_goes_back_to_a_save_that_was_retired_while_its_volume_was_away(tm
         assert (tmp_path / "look/checkpoint-3/model.safetensors").exists()
         assert gpu.spore("rm", "run", "--history", "--purge", "--yes", *gpu.to) == 0
         assert not [*gpu.node_of("run").glob("**/trash/*")]
+
+
+@soak
+def test_a_guest_restores_a_save_that_was_retired_while_home_was_down(tmp_path):
+    with running({"home": {}}) as fleet, Machine(tmp_path / "gpu") as gpu:
+        gpu.join(fleet.spore("home", "token", "--guest", "--write", "run/*").stdout.split()[-1], "gpu")
+        gpu.start("run", ["sh", "-c", 'touch "$0/began"; exec sleep 300', tmp_path])
+        gpu.until((tmp_path / "began").exists, "the program runs")
+        fleet.kill("home")
+        good = retired_third_save(gpu, gpu.data)
+        fleet.start("home")
+        assert gpu.spore("restore", "run", tmp_path / "look", "--snapshot", good) == 0, gpu.said()
+        assert (tmp_path / "look/checkpoint-3/model.safetensors").exists()
 
 
 @pytest.mark.parametrize("trash_percent", [0, 10])
