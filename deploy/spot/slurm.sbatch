@@ -43,7 +43,8 @@ exit_code_of() {
 
 [ -O "$work" ] || mkdir -m 700 "$work"
 requeue='' terminated='' code=0
-spore run --name "$RUN" --dir "$OUTPUTS" -- bash -c "$(declare -f train exit_code_of); train" &
+events=$work/events-$attempt
+spore run --name "$RUN" --dir "$OUTPUTS" --events "$events" -- bash -c "$(declare -f train exit_code_of); train" &
 run=$!
 trap 'requeue=1; kill -TERM "$run" 2>/dev/null || true' USR1
 # SIGTERM comes from scancel, the time limit or a preemption. Slurm itself requeues a preempted job.
@@ -59,6 +60,7 @@ fi
 # Slurm does not requeue a job that exits within a partition's GraceTime, which sends no signal to this shell.
 if [ "$code" = 75 ] && [ -z "$terminated" ]; then requeue=1; fi
 # 74 means that the last save is not safe. The next attempt then continues from the one before.
+if [ "$code" = 74 ] && [ -z "$terminated" ] && grep -q '"stopping"' "$events"; then requeue=1; fi # a cloud's notice
 if [ -n "$requeue" ] && { [ "$code" = 75 ] || [ "$code" = 74 ]; }; then
     scontrol requeue "$SLURM_JOB_ID"
 fi
