@@ -69,10 +69,13 @@ def test_the_whole_save_goes_first_and_a_flush_without_time_names_the_rest(fleet
     write(tmp_path / "source/step-2.pt", saved(2)[:50] + os.urandom(30 << 20))
     with Machine(tmp_path / "1").join(token_of(fleet), "slow") as machine:
         assert machine.spore("limit", "0.2") == 0
-        machine.start("slow", ["sh", "-c", f"{COPY} echo saved; sleep 300", tmp_path / "source", machine.outputs])
-        machine.heard("saved")
+        script = f"trap '{COPY} exit' TERM; echo ready; sleep 300 & wait"  # only the flush can store these saves
+        command = ["sh", "-c", script, tmp_path / "source", machine.outputs]
+        machine.start("slow", command, "--events", tmp_path / "events")
+        machine.heard("ready")
         machine.give_notice(10)
         assert machine.wait() == 74
+        assert '"stopping"' in (tmp_path / "events").read_text()  # slurm.sbatch then requeues the job
         assert f"not stored: {machine.outputs}/step-2.pt" in machine.said()
     with Machine(tmp_path / "2").join(token_of(fleet), "next") as machine:
         assert machine.run("slow", ["true"]) == 0
