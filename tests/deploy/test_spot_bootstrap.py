@@ -38,7 +38,7 @@ exec chroot "$1" /usr/bin/env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/ "$3" 
     SPORE_METADATA_URL=http://127.0.0.1:9 sh -exc "$7"
 """
 SET_UPS = {
-    "root at boot": "cp /mnt/* /root; cd /root; (umask 077; SPORE_USER=ubuntu sh spore-spot.sh start)",
+    "root at boot": "cp /mnt/* ~root; cd ~root; (umask 077; SPORE_USER=ubuntu sh spore-spot.sh start)",
     "the user": 'su ubuntu -c "$spot start"',
     "a changed account": """
         SUDO_USER=ubuntu $spot start 2>&1 | grep 'runs as root.*set SPORE_USER'
