@@ -156,6 +156,7 @@ class ReplicaFiles(NotedFiles):
             status = os.fstat(fd)
             size_max = max(content.size, status.st_size)
             self._notes.save(replace(note, updating=True, inode=status.st_ino, size_max=size_max))
+            _restrict_access(index, fd)
             plain_file.update_log(content, fd, self._stop)
             self._notes.save(_note_for(index, note.path, None).finished(_finish_file(path, fd, index)))
 
@@ -168,6 +169,7 @@ class ReplicaFiles(NotedFiles):
         with self._open_database(note) as (database, checksum):
             if content.description.page_bytes != database.page_bytes:
                 return False
+            _restrict_access(newest, *database.data_fds)
             changes = plain_file.find_changes(content, database, self._stop)
             next_checksum = (checksum + changes.checksum_change) & CHECKSUM_MASK
             if changes:
@@ -227,8 +229,7 @@ class ReplicaFiles(NotedFiles):
         with closing(new):
             with content_of(self._blobstore, records) as content:
                 checksum = new.finish(content, [record.digest for record in records])
-            mode = marks.mode_of(newest) & ~umask_of(newest)
-            set_mode(new.fd, mode | 0o600)  # the agent must be able to update the file
+            set_mode(new.fd, _replica_mode(newest))
             note = _note_for(newest, path, checksum).finished(_finish_file(new.path, new.fd, newest))
             destination = self._resolve(path, create_folders=True)
             if replaced is not None:
@@ -371,6 +372,16 @@ class ReplicaFiles(NotedFiles):
         if first_file is not None:
             with suppress(OSError):  # the next start deletes it
                 first_file.close()
+
+
+def _replica_mode(record: Record) -> int:
+    return marks.mode_of(record) & ~umask_of(record) | 0o600  # the agent must be able to update the file
+
+
+def _restrict_access(record: Record, *descriptors: int) -> None:
+    """Remove the permissions that the original lacks. It may have become private since the replica was created."""
+    for fd in descriptors:
+        set_mode(fd, os.fstat(fd).st_mode & _replica_mode(record))
 
 
 def _finish_file(path: Path, fd: int, record: Record) -> Signature:

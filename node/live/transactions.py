@@ -43,6 +43,7 @@ class Transaction(ABC):
     def __init__(self, path: Path, fd: int) -> None:
         self.path = path
         self.fd = fd
+        self.data_fds = [fd]  # the open files that receive pages
         self.signature = Signature.of(path, os.fstat(fd))
         header = os.pread(fd, HEADER_BYTES, 0)
         self.page_bytes = page_bytes_of(header)
@@ -153,6 +154,7 @@ class WalTransaction(Transaction):
         if not (locks.try_lock(self._index_fd, locks.CONNECTED, shared=True) and self._take_write_lock()):
             raise InUseError
         super().__init__(path, fd)
+        self.data_fds.append(self._wal_fd)
         self._wal = WalWriter(self._wal_fd, self._index_fd, self.page_bytes)
         if self._wal.index.frames:
             self.file_pages = self._wal.index.file_pages

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -105,6 +106,16 @@ def holder(request, tmp_path, monkeypatch):
 
 def crash(*_):
     raise SnapshotStoppedError("killed")
+
+
+@pytest.mark.parametrize("private", [(marks.MODE, 0o600), ("umask", "077")])
+def test_a_replica_and_its_wal_become_private_with_the_original(holder, private):
+    holder.reader.run(WAL)
+    holder.writer.run(PLAY)
+    records = [replace(record, meta=(*record.meta, private)) for record in holder.records()]
+    assert holder.files.update(records, [PATH]) == holder.path
+    assert [os.stat(f"{holder.path}{suffix}").st_mode & 0o777 for suffix in ("", "-wal")] == [0o600, 0o600]
+    assert holder.is_current(0)
 
 
 @pytest.mark.parametrize(("holder", "seed"), [(512, 1), (4096, 2), (4096, 3), (65536, 4)], indirect=["holder"])
