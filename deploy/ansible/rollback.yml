@@ -29,13 +29,13 @@
       ansible.builtin.set_fact:
         spore_agent_release: >-
           {%- set all = namespace(have=spore_agent_found.in_use) -%}
-          {%- for host in ansible_play_hosts -%}
+          {%- for host in ansible_play_batch -%}
           {%- set all.have = all.have | intersect(hostvars[host].spore_agent_found.in_use) -%}
           {%- endfor -%}
           {{ spore_releases.files | sort(attribute='ctime') | map(attribute='path') | map('basename')
              | select('in', all.have) | reject('eq', spore_common) | first | default('') }}
       vars:
-        spore_used: "{{ ansible_play_hosts | map('extract', hostvars, ['spore_agent_found', 'in_use', 0]) | unique }}"
+        spore_used: "{{ ansible_play_batch | map('extract', hostvars, ['spore_agent_found', 'in_use', 0]) | unique }}"
         spore_common: "{{ spore_used[0] if spore_used | length == 1 else '' }}"
 
     - name: Check that such a release exists

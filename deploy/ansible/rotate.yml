@@ -31,7 +31,7 @@
       vars:
         spore_missed: >-
           {{ spore_left_out | map('extract', hostvars) | rejectattr('spore_ephemeral') | map(attribute='inventory_hostname')
-             | union(spore_issuers | difference(ansible_play_hosts)) }}
+             | union(spore_issuers | difference(ansible_play_batch)) }}
       when: authority | default(false) | bool
 
     - name: Group the issuers

@@ -26,7 +26,8 @@
     quiet: true
   run_once: true
 
-# Unlike facts, these variables can be overridden in host_vars, and they exist for hosts outside --limit.
+# Unlike facts, these variables can be overridden in host_vars, and they exist for hosts outside --limit. Ansible then
+# counts those hosts in this play's `ansible_play_hosts`, so later tasks must use `ansible_play_batch`.
 - name: Set each host's variables
   ansible.builtin.add_host:
     name: "{{ spore_agent_host }}"

@@ -10,7 +10,7 @@
         argv: ["{{ spore_agent_prefix }}/current/bin/spore", status, --cluster, --json, --dir, "{{ spore_agent_dir }}"]
       register: spore_agent_status
       changed_when: false
-      until: spore_agent_status.rc == 0 and (spore_agent_status.stdout | from_json).members.alive >= ansible_play_hosts | length
+      until: spore_agent_status.rc == 0 and (spore_agent_status.stdout | from_json).members.alive >= ansible_play_batch | length
       retries: "{{ (spore_agent_health_seconds / 2) | int }}"
       delay: 2
 
@@ -27,7 +27,7 @@
     quiet: true
   vars:
     spore_agent_unseen: >-
-      {{ ansible_play_hosts | difference([inventory_hostname]) | map('extract', hostvars, 'spore_node')
+      {{ ansible_play_batch | difference([inventory_hostname]) | map('extract', hostvars, 'spore_node')
          | difference((spore_agent_status.stdout | from_json).cluster_members | selectattr('state', 'in', ['alive', 'suspect']) | map(attribute='node')) }}
 
 - name: Check that all agents run the same release
@@ -38,7 +38,7 @@
   run_once: true
   vars:
     spore_agent_versions: >-
-      {{ ansible_play_hosts | map('extract', hostvars, 'spore_agent_status') | map(attribute='stdout') | map('from_json')
+      {{ ansible_play_batch | map('extract', hostvars, 'spore_agent_status') | map(attribute='stdout') | map('from_json')
          | map(attribute='release') | unique }}
 
 - name: Send a canary

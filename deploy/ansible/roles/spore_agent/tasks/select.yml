@@ -19,7 +19,7 @@
     groups:
       - spore_present
       - spore_batch_{{ '%04d' % spore_batches.index(spore_batches | select('contains', item) | first) if spore_agent_position else '0' }}
-  loop: "{{ spore_batches | flatten | select('in', ansible_play_hosts) }}"
+  loop: "{{ spore_batches | flatten | select('in', ansible_play_batch) }}"
   loop_control:
     index_var: spore_agent_position # the first host is a batch of its own
   changed_when: false
