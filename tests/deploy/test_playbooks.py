@@ -1,4 +1,4 @@
-"""The collection and its playbooks, with an INI inventory, on hosts without systemd. tests/fleet covers systemd.
+"""The collection and its playbooks, with ordinary inventories, on hosts without systemd. tests/fleet covers systemd.
 
 All hosts share one throw-away overlay of this system, without a network. Each has its own prefix and data directory.
 """
@@ -132,6 +132,7 @@ def test_the_installed_collection_needs_no_checkout(tmp_path: Path, source: str)
 class Machine:
     work: Path
     pid: int
+    inventory: str = "inventory.ini"
 
     def shell(self, script: str, code: int = 0, user: str = "root") -> str:
         spaces = f"/proc/{self.pid}/ns"
@@ -144,7 +145,7 @@ class Machine:
 
     def play(self, words: str, absent: str = "rental", code: int = 0, refusal: str = "") -> str:
         """Run a playbook. A task must fail exactly if `refusal` is given; the code for absent hosts would hide that."""
-        output = self.shell(f"{BIN}/ansible-playbook -i inventory.ini -e absent={absent} {words}", code)
+        output = self.shell(f"{BIN}/ansible-playbook -i {self.inventory} -e absent={absent} {words}", code)
         assert refusal in output, output[-5_000:]
         assert ("FAILED!" in output) == bool(refusal), output[-5_000:]
         return output
@@ -180,6 +181,36 @@ def test_an_operators_playbook_gives_the_login_user_private_agents(machine: Mach
     machine.play("spore.fleet.site")
     assert machine.status("third", user="trainer")["members"]["alive"] == 3
     assert machine.shell("cat /etc/passwd /etc/group") == accounts
+
+
+@pytest.mark.root
+@pytest.mark.soak
+def test_an_issuer_without_its_members_creates_a_cluster_only_if_told_to(machine: Machine) -> None:
+    machine.shell(f"{BIN}/ansible-inventory -i inventory.ini --list --export --yaml --output hosts.yml")
+    machine.inventory = "hosts.yml"
+    members = "second,third,rental"
+    machine.shell("mkdir host_vars")
+    for host in members.split(","):  # in a delegated task, `inventory_hostname` is not the delegate
+        machine.write(f"host_vars/{host}.yml", "ansible_connection: ssh")
+    machine.play("mine.yml", absent=members, code=UNREACHABLE, refusal="may belong to a cluster")
+    machine.play("mine.yml --limit alpha", absent=members, code=2, refusal="may belong to a cluster")
+    machine.shell("test ! -e alpha/identity")
+    machine.play("mine.yml -e spore_agent_new_cluster=true", absent=members, code=UNREACHABLE)
+    assert machine.status("alpha")["node"] == "alpha"
+
+
+@pytest.mark.root
+@pytest.mark.soak
+def test_a_limited_run_adds_hosts_while_one_of_two_issuers_is_absent(machine: Machine) -> None:
+    machine.play("spore.fleet.site --limit alpha,second")
+    machine.write("hosts.yaml", HOSTS.replace("7952}", "7952, issuer: true}"))
+    machine.shell("mkdir host_vars")
+    machine.write("host_vars/second.yml", "ansible_connection: ssh")
+    machine.write("host_vars/alpha.yml", "{spore_agent_prefix: /srv/opt/alpha, spore_agent_dir: /srv/alpha}")
+    machine.play("spore.fleet.site --limit third,rental", absent="second")
+    assert machine.status("third")["healthy"]
+    machine.play("spore.fleet.rotate --limit alpha -e authority=true", code=2, refusal="second must take part")
+    machine.play("spore.fleet.rollback --limit alpha", code=2, refusal="not every host has a previous release")
 
 
 @pytest.mark.root

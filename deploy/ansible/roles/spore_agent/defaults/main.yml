@@ -16,6 +16,7 @@ spore_agent_oom_score_adjust: -250
 spore_agent_memory_max: 4G
 spore_agent_umask: "0022"
 spore_agent_join_anew: false
+spore_agent_new_cluster: false
 spore_agent_clock_offset_seconds_max: 30
 spore_agent_preflight_seconds: 5
 spore_agent_health_seconds: 120

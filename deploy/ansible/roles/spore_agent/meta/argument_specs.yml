@@ -57,10 +57,13 @@ argument_specs:
         description: The agent's memory limit.
       spore_agent_umask:
         type: str
-        description: The agent's umask. With the default, every user who can enter the root can read published files.
+        description: The agent's umask. Replicas of private files stay private with any value.
       spore_agent_join_anew:
         type: bool
         description: Replace an identity that has expired or was revoked.
+      spore_agent_new_cluster:
+        type: bool
+        description: Confirm that no cluster exists yet, although most hosts are absent.
       spore_agent_clock_offset_seconds_max:
         type: int
         description: Largest allowed offset between a host's clock and the control machine's.

@@ -1,5 +1,8 @@
 ---
 # Chooses the host that admits new nodes. Members need no issuer to be configured.
+#
+# In a `run_once` task, an absent delegate ends the play unless `ignore_errors` is set too (Ansible's
+# plugins/strategy/linear.py).
 - name: Look for the CA key on issuers outside this run
   ansible.builtin.stat:
     path: "{{ spore_agent_other_paths.dir }}/identity/ca.key"
@@ -8,6 +11,7 @@
   delegate_to: "{{ item }}"
   loop: "{{ spore_agent_issuers_to_ask | difference(ansible_play_batch) }}"
   ignore_unreachable: true
+  ignore_errors: true
   run_once: true
   register: spore_agent_keys
 
@@ -34,6 +38,9 @@
 - name: Check that no cluster exists yet
   when: spore_agent_holders == [] and spore_agent_silent_issuers == []
   run_once: true
+  vars:
+    spore_agent_checked: "{{ ansible_play_batch + spore_agent_outside.results | selectattr('stat', 'defined') | map(attribute='item') | list }}"
+    spore_agent_unchecked: "{{ spore_batches | flatten | reject('in', spore_agent_checked) | list }}"
   block:
     - name: Look for members outside this run
       ansible.builtin.stat:
@@ -43,7 +50,7 @@
       delegate_to: "{{ item }}"
       loop: "{{ spore_batches | flatten | difference(ansible_play_batch + spore_agent_absent) }}"
       ignore_unreachable: true
-      failed_when: false # a host may have been left out because it is not ready for Ansible
+      ignore_errors: true # a host may have been left out because it is not ready for Ansible
       register: spore_agent_outside
 
     - name: Refuse to create a second cluster
@@ -58,9 +65,20 @@
           {{ ansible_play_batch | difference(spore_agent_newcomers)
              + spore_agent_outside.results | selectattr('stat', 'defined') | selectattr('stat.exists') | map(attribute='item') | list }}
 
+    # A reinstalled issuer whose members are absent looks like a first installation. Rentals alone never stop the play.
+    - name: Refuse to create a cluster without most of its hosts
+      ansible.builtin.fail:
+        msg: >-
+          {{ spore_agent_unchecked | join(', ') }} could not be checked, and may belong to a cluster already. Run again
+          when they answer. If no cluster exists yet, add -e spore_agent_new_cluster=true.
+      when:
+        - not spore_agent_new_cluster | bool
+        - spore_agent_unchecked | length > spore_agent_checked | length
+        - spore_agent_unchecked | map('extract', hostvars, 'spore_ephemeral') | map('bool') is not all
+
     - name: Warn that absent hosts could not be checked
       ansible.builtin.debug:
         msg: >-
-          Creating a new cluster without {{ spore_agent_absent | join(', ') }}. A host that belongs to an earlier
+          Creating a new cluster without {{ spore_agent_unchecked | join(', ') }}. A host that belongs to an earlier
           cluster must rejoin with -e spore_agent_join_anew=true.
-      when: spore_agent_absent | length > 0
+      when: spore_agent_unchecked | length > 0

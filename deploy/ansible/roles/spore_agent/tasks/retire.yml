@@ -9,6 +9,7 @@
   delegate_to: "{{ item }}"
   loop: "{{ spore_agent_issuers_to_ask | difference([inventory_hostname]) }}"
   ignore_unreachable: true
+  any_errors_fatal: false # it would override `ignore_unreachable`
   register: spore_agent_others
 
 - name: Delete the key or identity from this host
