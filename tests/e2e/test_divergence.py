@@ -74,7 +74,9 @@ def test_the_save_before_a_divergence_is_restored(setup, later, tmp_path, reques
         with Machine(tmp_path / "shell", home.env) as shell:
             assert shell.spore("restore", "run", "--list", "--all", "--json", *to) == 0
             rows, _ = json.JSONDecoder().raw_decode(shell.said(), shell.said().index("[\n"))
-            good = next(row["snapshot"] for row in rows if row["step"] == GOOD and row["available"])
+            restorable = {row["step"]: row["snapshot"] for row in rows if row["available"]}
+            assert GOOD in restorable, shell.said()
+            good = restorable[GOOD]
             assert shell.spore("restore", "run", tmp_path / "look", "--snapshot", good, *to) == 0, shell.said()
         with zipfile.ZipFile(tmp_path / f"look/step-{GOOD}.pt") as file:
             assert file.read("loss") == b"0.5"
