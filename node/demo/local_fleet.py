@@ -21,6 +21,7 @@ from tempfile import TemporaryFile
 from typing import Any, ClassVar
 
 from node.config import HOSTS_FILE_NAME, parse_fleet
+from node.ipc.address import THROWAWAY_MARK
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
@@ -99,6 +100,7 @@ class LocalFleet:
         for name, port in zip(self.hosts, free_ports(len(self.hosts)), strict=True):
             self.nodes[name] = Node(name, self.folder / name, port)
             self.nodes[name].folder.mkdir(parents=True)
+        (self.folder / THROWAWAY_MARK).touch()
         text = self.hosts_file()
         first, *others = self.nodes
         now = time.time()

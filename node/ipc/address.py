@@ -18,6 +18,7 @@ FOLDER_VARIABLE = "SPORE_DIR"
 SUBSTITUTE_PARENTS = ("/var/tmp", "/tmp")  # noqa: S108 - not $TMPDIR, which differs between a job and a later shell
 
 SOCKET_NAME = "agent.sock"
+THROWAWAY_MARK = ".spore-throwaway"  # beside the data directories of a demo or a rehearsal; `spore safe` skips them
 SECOND_NODES = "clusters"  # has the data directories of the nodes for tokens that this one cannot use
 LAPTOP_MARK = "laptop"  # if this file is next to the socket, the node holds no replicas and only dials out
 ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes, including the final NUL

@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from node.ipc.address import SECOND_NODES, default_folder
+from node.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folder
 from node.mirror.endpoint.user_lists import NODES, add_to_list, listed
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
@@ -51,8 +51,9 @@ def note_node(directory: Path) -> None:
     """Let a `spore safe` that names no data directory find this one. A hung home directory delays nothing."""
 
     def note() -> None:
-        if outermost(directory) not in _users_default():
-            add_to_list(NODES, str(outermost(directory)))
+        top = outermost(directory)
+        if top not in _users_default() and not os.path.exists(top.parent / THROWAWAY_MARK):
+            add_to_list(NODES, str(top))
 
     threading.Thread(target=note, name="spore-nodes", daemon=True).start()
 

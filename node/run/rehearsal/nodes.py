@@ -19,6 +19,7 @@ from pathlib import Path
 from node.host.atomic_files import make_node_folder
 from node.host.cloud_detection import MACHINE_VARIABLES
 from node.host.interpreter import python_running
+from node.ipc.address import THROWAWAY_MARK
 from node.ipc.errors import AgentStartingError, CommandError
 from node.pki.identity import begin_join, init_identity, install_identity
 from node.run.command.supervisor import bind_to
@@ -48,6 +49,7 @@ class Nodes:
             make_node_folder(self.directory(name))
             text = json.dumps({"cluster": CLUSTER, "sync_routing": ROUTING, "hosts": hosts})
             (self.directory(name) / HOSTS_FILE).write_text(text)
+        (scratch / THROWAWAY_MARK).touch()
         now = time.time()
         issuer = init_identity(self.directory(HOLDER), CLUSTER, HOLDER, now=now)
         for name in MACHINES:
