@@ -349,6 +349,9 @@ class FakeApi:
         ending: list[Any] | None = None,
         local: bool = False,
         brief: bool = False,
+        elsewhere: list[Any] | None = None,
+        destinations: bool = False,
+        user: int = 0,
     ) -> JsonObject:
         self._enter("safe", deadline_seconds)
         lost = [{"name": name, "size": 10, "why": "no peer has it"} for name in sorted(self.held)]

@@ -241,6 +241,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             "find",
             "counts",
         }
+        elsewhere |= {"place", "unknown_content"}  # tests/e2e/test_places.py
         elsewhere |= {"read", "files"}  # tests/e2e/test_ranges.py
         elsewhere |= {"descriptors", "put_directory"}  # tests/e2e/test_large_transfers.py and test_many_files.py
         # The end-to-end tests of watched directories, runs, shares, the configuration and tokens send these.

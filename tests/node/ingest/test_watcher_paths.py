@@ -138,7 +138,7 @@ def test_an_unreadable_file_is_refused_with_advice(
             assert not agent.found
 
     asyncio.run(scenario())
-    assert caplog.text.count("'models/private.pth' cannot be read (Permission denied); give the agent's user read") == 1
+    assert caplog.text.count("'models/private.pth' cannot be read by the agent's user") == 1
 
 
 # Globs.
