@@ -36,7 +36,7 @@ from storage.snapshots.listing import joined
 
 POINTER_BYTES_MAX = 1024  # of a file that may say which save is the newest
 _UNFINISHED = (Code.FILE_IN_USE, Code.FILE_CHANGING, Code.CHECKPOINT_INCOMPLETE, Code.PERMISSION_DENIED)
-REOPENED_WAITS = 10  # of NOTICE_SECONDS each, because a busy `spore run` surveys the open files less often
+REOPENED_WAITS = 10  # each lasts NOTICE_SECONDS; a busy `spore run` surveys the open files less often
 TAIL_ROUNDS = 4  # a database or a rewritten log can outdate the moment again, and a read can fail
 
 

@@ -108,7 +108,8 @@ def _after_fork() -> None:
         inherited = {name: states[name](sys.modules[name]) for name in parent.unseeded() if name in states}
         child = sys._getframe(1).f_locals.get("process_obj")  # multiprocessing/popen_fork.py
         given = getattr(child, "__dict__", {})
-        call = partial(given.get("_target") or type(child), *given.get("_args", ()), **given.get("_kwargs", {}))
+        function: Any = given.get("_target") or type(child)
+        call = partial(function, *given.get("_args", ()), **given.get("_kwargs", {}))
         target = [parent.target, getattr(call.func, "__name__", ""), identity.simplified([call.args, call.keywords])]
         process = Process(target, int(identity.digest([parent.salt, inherited]), 16))
         for name in inherited:
