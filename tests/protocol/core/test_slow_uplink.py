@@ -36,10 +36,11 @@ class Trainer(Run):
     def __init__(self):
         super().__init__()
         self.saves = 0
+        self.file_bytes = 64 * MIB
 
     def content(self, number):
         *hashes, size, source = super().content(number)
-        return *hashes, size + (64 * MIB if number < 10_000 else 0), source
+        return *hashes, size + (self.file_bytes if number < 10_000 else 0), source
 
     def saves_step(self, step, keeping=()):
         self.saves += 1
@@ -289,8 +290,11 @@ def test_a_partly_uploaded_save_gives_way_when_only_the_durable_one_is_left():
     run.answer(FULL)
     assert not run.sacrifice()
     run.saves_step(3)
+    assert not run.sacrifice()  # two files do not fit into the space of one
+    run.file_bytes = 30 * MIB
+    run.saves_step(4)
     run.apply(making_space.retirements_for(run.writer, run.policy()[0], run.sacrifice()))
-    assert run.steps() == [3, 1]
+    assert run.steps() == [4, 1]
 
 
 def test_the_hosts_of_a_job_send_the_oldest_save_and_a_slow_first_host_retires_those_in_between():
