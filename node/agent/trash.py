@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 NODES_AT_ONCE = 32  # connections of one listing
 PAGE_SECONDS = 30.0  # for one page of a listing, which reads 1,000 small files
+MOVE_SECONDS = 10.0  # that a listing waits for retired snapshots to enter the trash
+POLL_SECONDS = 0.05
 STALL_SECONDS = 60.0  # without a byte of a download
 ANSWER_BYTES_MAX = 64 << 20  # a page, with up to 10,000 deletions in progress, of 4 KiB each at most
 PAGES_MAX = 200  # twice what a full trash needs: a faulty peer must not keep a listing going forever
@@ -86,6 +88,7 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
     """Answer another node's request. Raises ValueError for a malformed request."""
     match json.loads(body):
         case {"retired": str(stream)}:
+            await _wait_for_retired(context, stream)
             return await context.in_thread(_retired, context.blobstore.trash, stream)
         case {"erased": dict(erased)} if all(type(until) is int for until in erased.values()):
             for name, until in erased.items():
@@ -100,6 +103,19 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
             page, following = await local_page(context, pattern, after)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("a trash listing request needs the string fields `pattern` and `after`")
+
+
+async def _wait_for_retired(context: AgentContext, stream: str) -> None:
+    """Wait for the snapshots that are no longer kept and not yet in the trash. Neither listing would have them."""
+    core = context.core
+    retired = [each.key for each in records_below(core.streams, stream) if core.streams.retirements.covers(each)]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(MOVE_SECONDS):
+            for key in [*retired, *core.deletions.dropping]:
+                while key in core.deletions.dropping or core.ctx.catalog.record(key):  # noqa: ASYNC110 - no event
+                    await asyncio.sleep(POLL_SECONDS)
+            if unlinking := [*context.unlinking]:
+                await asyncio.wait(unlinking)
 
 
 async def _empty(context: AgentContext, run: str, last: str) -> bool:

@@ -13,6 +13,7 @@ from node.ipc.client import Client
 from tests.support.agents import running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.network_volume import network_volume
+from tests.support.paths import ROOT
 from tests.support.rented import Machine
 from tests.support.trees import save_checkpoint
 
@@ -37,6 +38,14 @@ for step in range(1, int(saves) + 1):
         if name != "own":
             assert client.ask("snapshot", name=name, timeout_seconds=120)["durable"]
 time.sleep(900 * (name == "own"))
+"""
+# Delays one step of the move to the trash.
+DELAY = """
+import time
+from protocol.collector.admission import Admission
+from protocol.collector.collector import Collector
+real = {0}
+{0} = lambda *arguments: time.sleep(0.7) or real(*arguments)
 """
 
 
@@ -81,6 +90,25 @@ def test_the_save_before_a_divergence_is_restored(setup, later, tmp_path, reques
         with zipfile.ZipFile(tmp_path / f"look/step-{GOOD}.pt") as file:
             assert file.read("loss") == b"0.5"
         assert home.process.poll() is None
+
+
+@pytest.mark.parametrize("delayed", [pytest.param("Admission.retiring", marks=soak), "Collector.add"])
+def test_a_save_is_listed_while_it_moves_to_the_trash(delayed, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(DELAY.format(delayed))
+    top = tmp_path / "outputs"
+    with running({"a": {}, "b": {}}, min_copies=1, env={"PYTHONPATH": f"{tmp_path}:{ROOT}"}) as fleet:
+        save_checkpoint(top, 1, 100_001)
+        fleet.ask("a", "watch", path=str(top), name="run", keep_last=1)
+        first = fleet.ask("a", "snapshot", name="run", timeout_seconds=120)["snapshot"]
+        save_checkpoint(top, 2, 100_002)
+        (top / "checkpoint-1").rename(tmp_path / "deleted")
+        fleet.ask("a", "snapshot", name="run", timeout_seconds=120)
+        Machine.until(
+            lambda: first not in [row["snapshot"] for row in fleet.ask("b", "snapshots", name="run")], "it is retired"
+        )
+        fleet.kill("a")
+        rows = fleet.ask("b", "retired", name="run")["snapshots"]
+        assert first in [row["snapshot"] for row in rows if row["available"]]
 
 
 @soak

@@ -184,9 +184,11 @@ def _list(data: Path, name: str, as_json: bool, with_retired: bool) -> None:
     from node.restore.retired import kept_snapshots, retired_snapshots
     from node.run.hosts.restored_saves import RunSaves
 
-    retired = retired_snapshots(data, name, _warn) if with_retired else []
-    kept = kept_snapshots(data, name) if retired else ask(data, "snapshots", name=name)
-    _print_snapshots([*kept, *RunSaves(data, name).listed(), *retired], as_json)
+    rows = [*kept_snapshots(data, name), *RunSaves(data, name).listed()]
+    if with_retired:  # last, so that a snapshot which is retired in between is not missed
+        rows += retired_snapshots(data, name, _warn)
+    rows = rows or ask(data, "snapshots", name=name)  # reports an unknown name
+    _print_snapshots([*{row["snapshot"]: row for row in rows}.values()], as_json)
 
 
 def _from_stores(
