@@ -81,9 +81,12 @@ tests:
       - {series: 'spore_undelivered_seconds{node="full", code="disk_full"}', values: "0+60x10"}
       - {series: 'spore_undelivered_seconds{node="new", code="in_progress"}', values: "0+60x10"}
       - {series: 'spore_undelivered_seconds{node="stalled", code="queued"}', values: "3600+60x10"}
+      - {series: 'spore_unreadable_paths{node="private"}', values: "1x10"}
+      - {series: 'spore_unreadable_paths{node="brief"}', values: "0x9 1"}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="SporeNotDelivered", node="full"}', value: 1}
           - {labels: '{alertname="SporeNotDelivered", node="stalled"}', value: 1}
+          - {labels: '{alertname="SporeFileUnreadable", node="private"}', value: 1}
