@@ -20,6 +20,8 @@ from node.run.checkpoint.injected.spore_auto_resume.labels import Label
 SCRIPT = """
 import multiprocessing, os, random, sys
 
+ATTEMPT = os.getenv("SPORE_ATTEMPT")
+
 def play():
     print("game", random.random())
 
@@ -75,6 +77,7 @@ def attempt(project: Path, *command: str) -> tuple[list[str], list[str]]:
     [
         "python main.py play; ROLE=1 python main.py; RANK=1 python main.py; python main.py",
         "python -m main play; python -m main --epochs $$ --out out/$(date +%s%N)",
+        "python main.py play; SPORE_ATTEMPT=run7/$(test -e out/last.ckpt && echo 12345)abcdef12 python main.py",
         "python main.py spawn",
         "python main.py fork subclass",
         "python main.py fork keyword",

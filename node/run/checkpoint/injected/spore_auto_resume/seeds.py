@@ -41,6 +41,7 @@ def _names(process: randomness.Process) -> list[str]:
     source = Path(process.directory, script)
     mentioned = set(re.findall(r"\w+", source.read_text(errors="replace"))) if os.path.isfile(source) else set()
     roles = {name for name in (mentioned & process.variables.keys()) - {*given["variables"]} if not is_incidental(name)}
+    roles = {name for name in roles if not name.startswith("SPORE_")}  # those describe the attempt
     variables = {name: portable(process.variables.get(name, "0")) for name in roles.union(_RANKS)}
     if script in ("-m", "-c"):
         script = os.fsdecode(Path("/proc/self/cmdline").read_bytes().split(b"\0")[-2 - len(arguments)])
