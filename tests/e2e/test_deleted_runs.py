@@ -27,6 +27,7 @@ def text_of(fleet: LocalFleet, name: str, target: Path) -> str:
 def remove(fleet: LocalFleet, node: str) -> None:
     fleet.until(lambda: not fleet.spore(node, "rm", "watch/*", "--yes", check=False).returncode, "rm is accepted")
     fleet.until(lambda: not fleet.ask("a", "watches"), "a hides the snapshots")
+    fleet.until(lambda: json.loads(fleet.spore("a", "undelete", "--json").stdout), "a has committed the deletion")
 
 
 def test_a_deleted_directory_is_restored_under_its_name_or_beside_its_successor(tmp_path: Path) -> None:
