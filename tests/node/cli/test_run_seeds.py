@@ -117,7 +117,7 @@ def test_damage_hides_no_other_rejection(tmp_path: Path, monkeypatch: pytest.Mon
     assert rejections.read() == {rejections.key_of(Label(step=step)): ("why", True) for step in range(100)}
 
 
-def test_a_resumed_trainer_with_workers_is_told_about_seeds(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_resumed_trainer_with_workers_warns_about_seeds(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     code = "import main\nwith main.multiprocessing.get_context('fork').Pool(1): main.train()"
     for is_told in (False, True):
         attempt(tmp_path, "python", "-c", code)

@@ -299,7 +299,7 @@ class _Callback:
         label = self.check.label_for_save(trainer.model, [trainer.optimizer])
         label = replace(label, has_stopped=has_stopped, is_extra=self._is_extra, state=state)
         if trainer.args.max_steps <= 0 and trainer.state.global_step >= trainer.state.max_steps:
-            label = replace(label, epoch=trainer.args.num_train_epochs)  # the trainer's own count may end below that
+            label = replace(label, epoch=trainer.args.num_train_epochs)  # the trainer's final count can be lower
         trainer.state.stateful_callbacks[KEY] = asdict(label)
         return original(*positional, **named)
 
