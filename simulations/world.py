@@ -103,6 +103,7 @@ class World:
             options.jobs,
             options.attempts,
             options.alerts,
+            options.writes,
         )
         self.env.folders = any(writers)
         self.env.many_rows, self.env.has_bucket = options.many_rows, options.bucket
@@ -121,7 +122,7 @@ class World:
         self.operators = Operators(self.env, self.nodes, options, seed)
         self.script = Script(self.env, self.nodes, options.script)
         self.verdict = Verdict(self.env, self.nodes)
-        self.inspection = Inspection(self.env, everybody)
+        self.inspection = Inspection(self.env, everybody, options.cells)
         self.settled_ms = 0
 
     def _build(self) -> None:
@@ -136,7 +137,7 @@ class World:
                 stores[group] = StoreDisk(uuids[group], host.nfs_group is not None, self.options.capacity_bytes)
             store = stores[group]
             store.ephemeral = host.ephemeral
-            disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name))
+            disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name, self.options.cells))
             node = SimNode(name, self.env, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, CURRENT))
             node.watcher.claims = claims.setdefault(group, Claims())
             self.nodes[name] = node

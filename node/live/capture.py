@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from node.ingest.pages import BLOCK_PAGES, Pages, Source, split
 from node.ingest.sqlite.header import HEADER_BYTES
-from node.live.compaction import to_rewrite
 from node.live.page_table import Layer, PageTable
 from protocol.composites import Meta
+from protocol.streams.compaction import to_rewrite
 from protocol.values import Digest
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted

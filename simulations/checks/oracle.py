@@ -80,6 +80,7 @@ class Oracle(retention.History):
         self.reports: dict[str, int] = {}
         self.answers: dict[str, int] = {}
         self.accepted_at_ms: dict[RecordKey, int] = {}
+        self.released_ms: dict[RecordKey, int] = {}  # when its origin first dropped the WAL entry
         self._emptied: dict[RecordKey, dict[StoreDisk, int]] = {}  # the stores that had deleted its content
         self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # the hops that a record took to reach a node
         self._hop: dict[RecordKey, dict[NodeId, int]] = {}
@@ -444,6 +445,7 @@ class Oracle(retention.History):
         """Check that a node drops a WAL entry only once the version is replicated, superseded or gone."""
         if record.key not in self.disks[node].wal or record.key in self.disks[node].released:
             return
+        self.released_ms.setdefault(record.key, self.schedule.now_ms)
         if self.rests_in_bucket(record.digest):
             return
         is_users_file = isinstance(self.disks[node].wal[record.key].source, Referenced)

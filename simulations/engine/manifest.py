@@ -92,6 +92,7 @@ class MemoryCatalog:
         self._tables = Tables()
         self._sketch = SharedSketch(self._fingerprints.key, cells)
         self._sorted: list[RecordKey] | None = None  # the sorted record keys; None after a change
+        self._names: list[str] = []  # sorted
         self._buckets: dict[int, dict[int, Row]] | None = None  # rows by prefix bucket; built on the first comparison
 
     # Snapshots
@@ -107,6 +108,7 @@ class MemoryCatalog:
     def restore(self, tables: Tables) -> None:
         """Reset to a snapshot, which remains usable."""
         self._tables = tables.copy()
+        self._names = sorted(tables.names)
         self._sorted = self._buckets = None
         self._sketch = SharedSketch(self._fingerprints.key, len(self._sketch))
         self._sketch.apply(list(tables.prints))
@@ -114,6 +116,7 @@ class MemoryCatalog:
     def adopt(self, other: MemoryCatalog) -> None:
         """Copy another catalog's state, to initialize many identical nodes quickly."""
         self._tables, self._sketch = other._tables.copy(), other._sketch.copy()
+        self._names = other._names[:]
         self._sorted = self._buckets = None
         own = self._tables.members.get(self._node)
         self._tables.last_hlc = own.seq if own is not None else 0
@@ -143,8 +146,10 @@ class MemoryCatalog:
         return tuple(self._tables.holdings[key] for key in keys)
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
-        keys = [key for name, keys in self._tables.names.items() if name.startswith(f"{prefix}/") for key in keys]
-        return tuple(self._tables.records[key] for key in sorted(keys)[:limit])
+        first = bisect_left(self._names, f"{prefix}/")
+        end = bisect_left(self._names, f"{prefix}0")  # the character after the slash
+        keys = [key for name in self._names[first:end] for key in self._tables.names[name]]
+        return tuple(self._tables.records[key] for key in keys[:limit])
 
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
         return _bounded({name: self.versions(name) for name in names})
@@ -214,6 +219,8 @@ class MemoryCatalog:
             return
         self._drop_record(record.key)
         self._tables.records[record.key] = record
+        if record.name not in self._tables.names:
+            insort(self._names, record.name)
         _insert(self._tables.names, record.name, record.key)
         if record.state is State.LIVE:
             _insert(self._tables.sharers, record.digest, record.key)
@@ -226,6 +233,8 @@ class MemoryCatalog:
         if record is None:
             return
         _remove(self._tables.names, record.name, key)
+        if record.name not in self._tables.names:
+            del self._names[bisect_left(self._names, record.name)]
         _remove(self._tables.sharers, record.digest, key)
         self._inject(record)
         self._sorted = None

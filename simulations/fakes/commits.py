@@ -14,6 +14,7 @@ from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Record, RecordKey
 from simulations.checks.oracle import Oracle
 from simulations.engine.disks import LocalDisk
+from simulations.engine.meters import Meter
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
 from simulations.fakes.trash import SimTrash
@@ -27,6 +28,7 @@ class Owner(Protocol):
     io_fails: bool
     is_recent: bool
     trash: SimTrash
+    meter: Meter
 
     def later(self, delay_ms: int, act: Act, *args: Any) -> None: ...
 
@@ -98,7 +100,9 @@ class SimCommitter:
         if self.owner.is_recent:
             self.owner.trash.committing(batches)
         self.disk.catalog.apply(batches)
+        self.owner.meter.commits += 1
         for batch in batches:
+            self.owner.meter.rows += len(batch.rows.records) + len(batch.rows.holdings)
             self.oracle.committed(self.owner.name, batch)
         self.owner.crash_point("crash_in_commit")
         self.owner.later(between(self.random, 0, 2), self._told, group)

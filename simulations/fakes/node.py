@@ -37,6 +37,7 @@ from protocol.swim.view import NOTHING, Base
 from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.manifest import MemoryCatalog, Tables
+from simulations.engine.meters import Meter
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
 from simulations.fakes.blobstore import Publishing, SimBlobStore
@@ -88,6 +89,7 @@ class SimNode:
         self.disk = disk
         self.random = random
         self.version = version
+        self.meter = Meter()
         self.scope: GuestScope | None = None  # from its certificate, if it is a guest
         self.blobstore = self._new_blobstore()
         self.watcher = version.watcher(self)
@@ -409,6 +411,8 @@ class SimNode:
         message = effect.message
         self.env.oracle.sending(self.name, effect.peer, message)
         frame = self.env.network.send(self.name, effect.peer, message)
+        self.meter.messages[type(message).__name__] += bool(frame)
+        self.meter.control_bytes += len(frame)
         self.env.trace.note(self.env.schedule.now_ms, self.name, f"> {effect.peer} {type(message).__name__}", frame)
 
     def _admit(self, effect: f.Admit) -> None:
@@ -553,6 +557,7 @@ class SimNode:
 
     def _poll_space(self) -> None:
         self._report_space()
+        self.meter.peak_disk_bytes = max(self.meter.peak_disk_bytes, self.store.used_bytes())
         if self.is_recent:
             self.trash.collect(self.env.schedule.now_ms, self.blobstore.routing.trash_percent)
         self.later(SPACE_MS, self._poll_space)

@@ -90,6 +90,11 @@ class Streams:
         else:
             self.network.schedule.after(self._paced_ms(sender, size_bytes), then, *arguments)
 
+    def _count(self, sender: SimNode, receiver: SimNode, size_bytes: int) -> None:
+        self.payload_bytes += size_bytes
+        sender.meter.sent_bytes += size_bytes
+        receiver.meter.received_bytes += size_bytes
+
     def _has_sent(self, sender: NodeId) -> None:
         self._sending[sender] -= 1
 
@@ -182,7 +187,7 @@ class Streams:
     def _take_one(self, run: Run, record: Record, part: ChunkRange) -> None:
         if any(record.digest == bad.digest for bad, _ in run.failed):
             return
-        self.payload_bytes += min(record.size, CHUNK_BYTES * part.count)
+        self._count(run.sender, run.receiver, min(record.size - CHUNK_BYTES * part.first, CHUNK_BYTES * part.count))
         if not run.sender.reads(record.digest):
             run.failed.append((record, "its bytes are no longer there"))
         elif self.lies(run.sender, record.digest):
@@ -241,7 +246,7 @@ class Streams:
         if cut or lies or not self.nodes[source].reads(record.digest):
             self._from_next(node, effect, sources)
             return
-        self.payload_bytes += asked.size_bytes
+        self._count(self.nodes[source], node, asked.size_bytes)
         if not self.deltas.take(node, self.nodes[source], record, asked):
             self._from_next(node, effect, [source, *sources])
         elif node.blobstore.write(record, _whole(record)):
@@ -279,7 +284,7 @@ class Streams:
         return int(self._busy_until_ms[sender] - now_ms) + 1
 
     def _pulled(self, node: SimNode, effect: Pull, asked: Asked) -> None:
-        self.payload_bytes += asked.size_bytes
+        self._count(self.nodes[effect.source], node, asked.size_bytes)
         self.sent_bytes[effect.source] = self.sent_bytes.get(effect.source, 0) + asked.size_bytes
         if self._cut.pop((node.name, effect.number), effect) is None:
             return

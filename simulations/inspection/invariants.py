@@ -26,7 +26,7 @@ from protocol.transfers import inbound, inbound_state
 from protocol.values import Batch, NodeId, Record, RecordKey
 from simulations.checks.failures import Failure
 from simulations.engine.fingerprints import Fingerprints
-from simulations.engine.manifest import CELLS, SharedSketch
+from simulations.engine.manifest import SharedSketch
 from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
@@ -56,12 +56,12 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
 class Inspection:
     """Checks the nodes in turn and reports violations to the oracle."""
 
-    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode]) -> None:
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], cells: int) -> None:
         self.env = env
         self.nodes = nodes
         self._fingerprints = Fingerprints.of_cluster(env.fleet.cluster)
         self._folded: set[int] = set()  # the fingerprints in `_fold`
-        self._fold = SharedSketch(self._fingerprints.key, CELLS)
+        self._fold = SharedSketch(self._fingerprints.key, cells)
         self._names = sorted(nodes)
         self._next = 0
         self._highest: dict[NodeId, int] = {}  # each node's highest incarnation, also before a restore or replacement
@@ -215,7 +215,7 @@ class Inspection:
 
     def judge(self) -> None:
         for name in self._names[:NODES_AT_END]:
-            self._folded, self._fold = set(), SharedSketch(self._fingerprints.key, CELLS)
+            self._folded, self._fold = set(), SharedSketch(self._fingerprints.key, len(self._fold))
             self.check_node(self.nodes[name])
 
     def _violation(self, message: str) -> None:

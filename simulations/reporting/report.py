@@ -73,7 +73,7 @@ def report(world: World, scenario: str, command: str) -> Report:
         losses=durable_losses(world.oracle) if world.options.storm else what_if_losses,
         perils=world.env.left.further_failures() if world.env.left is not None else (),
         at_risk=at_risk(world.oracle),
-        refused=world.clients.refused if isinstance(world.clients, Workers) else 0,
+        refused=world.clients.deliveries.refused.total() if isinstance(world.clients, Workers) else 0,
         steps=world.schedule.steps,
         figures=tuple(world.clients.figures().items()) if isinstance(world.clients, Broadcast) else (),
     )

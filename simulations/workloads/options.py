@@ -7,8 +7,11 @@ from random import Random
 from typing import Any
 
 from protocol.fleet import MIB
+from protocol.gossip.snapshot_sync import MANY_ROWS
+from protocol.sketch.cells import CELLS_MAX
+from simulations.engine.manifest import CELLS
 from simulations.workloads.fleets import USUAL, Shape
-from simulations.workloads.script import Action
+from simulations.workloads.script import Action, Write
 
 GIB = 1 << 30
 LARGE_STORM = 50  # from this size on, a storm's cluster starts converged
@@ -65,6 +68,9 @@ class Options:
     absence: bool = False  # one node is offline for longer than tombstones last, and rejoins
     deletes: int = 4  # the weight of deletes; the other operations sum to about 100
     what_if: bool = False  # users only add artifacts, and losses are reported instead of failing the run
+    writes: tuple[Write, ...] = ()  # the user's own workload for such a run
+    first_write_ms: int = 2_000  # by then the nodes have connected
+    cells: int = CELLS  # of each node's sketch
     settled: bool = False  # the cluster starts converged
     budgets: bool = False  # uplinks use the agent's rate limits and priorities
     broadcast_bytes: int = 0  # the size of a single broadcast artifact, which replaces the workload unless 0
@@ -470,6 +476,12 @@ def broadcast(random: Random, nodes: int | None) -> Options:
 
 def what_if(random: Random, nodes: int | None) -> Options:
     return Options(nodes=nodes or 9, what_if=True)
+
+
+def with_writes(options: Options, writes: tuple[Write, ...]) -> Options:
+    """Run a user's workload. Its costs are reported, so sketches, catching up and rate limits are as in the agent."""
+    settled = options.nodes >= LARGE_STORM
+    return replace(options, writes=writes, cells=CELLS_MAX, many_rows=MANY_ROWS, budgets=True, settled=settled)
 
 
 def only(options: Options, faults: tuple[str, ...]) -> Options:

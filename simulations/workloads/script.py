@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from protocol.errors import Code, SporeError
-from protocol.fleet import Fleet
+from protocol.fleet import Fleet, Host, Kind
 from protocol.values import NodeId
 from simulations.checks.further_failures import count_copies
 from simulations.engine.links import Cut
@@ -17,6 +17,8 @@ from simulations.workloads.fleets import storage_and_gpus
 PARTITION_SECONDS = "10-40"  # the default, which outlasts the heartbeat timeout
 SECONDS_MAX = 3_600  # an hour of virtual time takes minutes in a large cluster
 FULL_SHARE = 0.9999  # so full that not even the node's own artifacts fit
+FORMS = ("files", "versions", "database", "log")
+LIVE_FORMS = ("database", "log")
 
 
 class InvalidCaseError(SporeError, ValueError):
@@ -44,6 +46,32 @@ class Request:
     def actions(self, fleet: Fleet) -> list[Action]:
         """Parse this fault and match its host globs against a cluster. Raises InvalidCaseError if it is invalid."""
         return [{"kill": _kill, "partition": _partition, "fill": _fill}[self.option](self.text, fleet)]
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """A part of a user's workload: each host that `hosts` matches writes `size_bytes` of a kind every `every_ms`."""
+
+    hosts: str
+    kind: str
+    size_bytes: int
+    every_ms: int
+    form: str = ""  # one of FORMS; by default a database if the kind has `snapshot`, and else new files
+    first_bytes: int = 0  # the size of a database or a log before the first write
+    text: str = ""  # the argument of `--write`
+
+    def resolve(self, fleet: Fleet) -> tuple[Kind, tuple[NodeId, ...]]:
+        """Return the kind and the writers. Raises InvalidCaseError if the hosts file does not allow for them."""
+        what = f"--write {self.text}"
+        kind = fleet.kind(self.kind)
+        if kind is None:
+            known = ", ".join(each.name for each in fleet.kinds)
+            raise InvalidCaseError(f"{what}: there is no kind {self.kind!r}; the kinds are {known}")
+        writers = _matching(self.hosts, fleet, what)
+        for name in writers:
+            if kind.publishers and fleet.host(name).role not in kind.publishers:
+                raise InvalidCaseError(f"{what}: the role of {name} is not among the kind's `publishers`")
+        return kind, writers
 
 
 def actions_of(requests: tuple[Request, ...], fleet: Fleet) -> list[Action]:
@@ -87,10 +115,19 @@ def _fill(text: str, fleet: Fleet) -> Action:
 
 
 def _matching(glob: str, fleet: Fleet, what: str) -> tuple[NodeId, ...]:
-    names = tuple(name for name in sorted(fleet.hosts) if fnmatchcase(name, glob))
+    names = tuple(name for name in sorted(fleet.hosts) if _matches(fleet.hosts[name], glob))
     if not names:
-        raise InvalidCaseError(f"{what}: no host matches {glob!r}; the hosts are {', '.join(sorted(fleet.hosts)[:12])}")
+        hosts = ", ".join(sorted(fleet.hosts)[:12])
+        hint = "role=NAME and provider=NAME also select hosts"
+        raise InvalidCaseError(f"{what}: no host matches {glob!r}; the hosts are {hosts}; {hint}")
     return names
+
+
+def _matches(host: Host, selector: str) -> bool:
+    """Whether a host matches a glob of names, `role=GLOB` or `provider=GLOB`."""
+    field, _, glob = selector.rpartition("=")
+    value = {"": host.name, "role": host.role, "provider": host.provider}.get(field)
+    return value is not None and fnmatchcase(value, glob)
 
 
 def _ms(seconds: str, what: str) -> int:

@@ -23,7 +23,7 @@ BEFORE_MS = 3_600_000  # the age of the member rows
 def start_settled(nodes: dict[NodeId, SimNode]) -> None:
     everybody = list(nodes.values())
     env = everybody[0].env
-    known = MemoryCatalog(env.fleet.cluster, "")
+    known = MemoryCatalog(env.fleet.cluster, "", len(everybody[0].disk.catalog.sketch()))
     known.apply([Batch(Rows(members=tuple(_row(node) for node in everybody)))])
     for node in everybody:
         node.disk.catalog.adopt(known)

@@ -13,11 +13,11 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from node.ingest.log_source import LogSource
-from node.live.compaction import to_rewrite
 from node.live.lag import Lag
 from node.live.page_table import Layer
 from protocol.composites import Position, index_name
 from protocol.retention.live_retention import LivePolicy
+from protocol.streams.compaction import to_rewrite
 from protocol.streams.view import Epoch
 from protocol.values import Record
 from storage.blobstore.blobs import InlineBlob

@@ -7,15 +7,26 @@ therefore written at most five times on average, and a snapshot has at most abou
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import NamedTuple
-
-from node.live.page_table import Layer
+from typing import NamedTuple, Protocol, TypeVar
 
 FAN_IN = 32  # segments merged at once: a merge every 20 seconds for a database that commits all the time
 SMALL_BYTES = 128 << 10
 MEDIUM_BYTES = FAN_IN * SMALL_BYTES  # a merge of up to twice this delays replication by a fraction of a second
 FINAL_PARTS = 256  # a segment with this share of the file is never merged
 GARBAGE_BYTES_MIN = 1 << 20  # less is not worth a rewrite
+
+
+class PageCounts(Protocol):
+    """The number of a segment's pages that are still current, and of those that were replaced."""
+
+    @property
+    def live(self) -> int: ...
+
+    @property
+    def garbage(self) -> int: ...
+
+
+Layer = TypeVar("Layer", bound=PageCounts)
 
 
 class _Tier(NamedTuple):
