@@ -66,6 +66,8 @@ GAUGES = {
     # Investigate if an idle node sends more than a few kB per second. Two nodes may be exchanging all metadata
     # repeatedly.
     "spore_session_sent_bytes": "bytes of control messages sent since the start",
+    # Investigate if it grows by hundreds per second for minutes, because each message costs CPU time on both nodes.
+    "spore_session_sent_messages": "control messages sent since the start",
     # Investigate if an idle node receives more than a few kB per second.
     "spore_session_received_bytes": "bytes of control messages received since the start",
     # Investigate if it is near the cap.
@@ -167,6 +169,7 @@ class Metrics:
             "spore_commit_groups": context.committer.groups,
             "spore_commit_effects": context.committer.effects,
             "spore_session_sent_bytes": context.sessions.sent_bytes,
+            "spore_session_sent_messages": context.sessions.sent_messages,
             "spore_session_received_bytes": context.sessions.received_bytes,
             "spore_disk_used_bytes": members.own.used_bytes + context.space.trash_bytes,
             "spore_disk_capacity_bytes": members.own.capacity_bytes,

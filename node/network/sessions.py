@@ -113,6 +113,7 @@ class Sessions:
         self._strikes: dict[NodeId, deque[float]] = {}  # bounded, because only authenticated nodes appear here
         self._banned_until: dict[NodeId, float] = {}
         self._encoded: tuple[Message, bytes] | None = None  # caches the last frame, which gossip sends to every peer
+        self.sent_messages = 0
         self._past_sent_bytes = 0
         self._past_received_bytes = 0
         self._stopping = False
@@ -474,6 +475,8 @@ class Sessions:
         return session if session is not None and not session.why else None
 
     def _frame(self, message: Message) -> bytes:
+        """Encode and count a message that is about to be queued."""
+        self.sent_messages += 1
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, wire.encode(message))
         return self._encoded[1]
