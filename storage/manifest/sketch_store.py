@@ -24,7 +24,7 @@ from protocol.sketch.sketch import Sketch, SketchDamagedError
 from storage.manifest.counters import Counts
 from storage.manifest.lookups import connect_reader
 
-TAIL_MAX = 100_000  # unsaved changes: half a second at startup, and 800 kB in the file
+TAIL_MAX = 30_000  # unsaved changes: their hashes then take as much space as the sketch that replaces them
 REMOVED_MAX = 10_000  # a row that is forgotten only costs a longer search
 READ_ROWS = 10_000  # batch size when the sketch is rebuilt from all rows
 
