@@ -17,6 +17,7 @@ from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
 from protocol.names import OWN_FOLDER, held_facts
 from protocol.replication.retention import TOMBSTONE_MS
+from protocol.replication.withdrawals import MISSED_MS
 from protocol.values import Batch, Digest
 from storage.blobstore.disk_space import DiskState
 from storage.manifest.manifest import ManifestFailedError
@@ -148,9 +149,13 @@ async def sweep(context: AgentContext) -> None:
     while True:
         await asyncio.sleep(SWEEP_SECONDS)
         await context.in_thread(context.blobstore.sweep, False)
-        before = (context.now_ms() - TOMBSTONE_MS) << COUNTER_BITS
-        while await context.manifest.forget_withdrawn(before):  # noqa: ASYNC110 - the pause lets other writers run
-            await asyncio.sleep(PAUSE_SECONDS)
+        now_ms = context.now_ms()
+        missed = (now_ms - MISSED_MS) << COUNTER_BITS
+        expired = (now_ms - TOMBSTONE_MS) << COUNTER_BITS
+        after: int | None = -1
+        while after is not None:
+            after = await context.manifest.forget_withdrawn(after, missed, expired)
+            await asyncio.sleep(PAUSE_SECONDS)  # lets other writers run
 
 
 async def revalidate_files(context: AgentContext) -> None:

@@ -3,7 +3,7 @@
 A retracted holding stays as a row, so that an older present holding cannot return. That matters only while a record has
 the digest. After that the row is deleted, or a file that is saved all day would leave one row per version and copy. The
 row is kept for ten minutes, until every live node has it. A node that later sends the older holding is corrected by the
-holding's author (see gossip/rumors.py). Rows missed here, as after a restart, are deleted with the tombstones.
+holding's author (see gossip/rumors.py). Rows missed here, as after a restart, are deleted by the hourly cleanup.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from protocol.context import Context
 from protocol.values import Batch, Digest, Holding
 
 HEARD_MS = 600_000  # by then every live node has the retraction and has dropped the version
+MISSED_MS = 2 * HEARD_MS  # an older retraction without a version has missed its turn here
 NOTED_MAX = 100_000  # digests: 160 new versions a second, in some 10 MB
 EXAMINED_MAX = 500  # digests examined per second: 20 ms of work
 

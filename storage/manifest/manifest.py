@@ -150,13 +150,13 @@ class Manifest(ManifestReader):
         """
         return await self._writer.take(pages, more)
 
-    async def forget_withdrawn(self, before: Hlc) -> bool:
-        """Delete a batch of "no longer held" rows older than `before`. Return whether more may remain.
+    async def forget_withdrawn(self, after: Hlc, before: Hlc, expired: Hlc) -> Hlc | None:
+        """Examine a batch of retracted holdings between two timestamps. Return the next `after`, or None at the end.
 
-        They only override older holdings of the same node. As with tombstones, no peer has such holdings after 120
-        days.
+        A row is deleted if no live record has its digest, or if it is older than `expired`. It only overrides older
+        holdings of the same node. As with tombstones, no peer has such holdings after 120 days.
         """
-        return await self._writer.forget_withdrawn(before)
+        return await self._writer.forget_withdrawn(after, before, expired)
 
     def sketch(self) -> Sketch:
         """Return the set-reconciliation summary of all committed rows. Read-only, and for the event loop only."""

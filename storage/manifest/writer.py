@@ -66,11 +66,14 @@ _DROP_CHUNKS = (
     "DELETE FROM chunks WHERE digest = ?1 AND NOT EXISTS (SELECT 1 FROM places WHERE digest = ?1) "
     f"AND NOT EXISTS (SELECT 1 FROM records WHERE {same_digest('digest', '?1')} AND state = 0)"
 )
-_FORGET_WITHDRAWN = (
-    "DELETE FROM holdings WHERE (digest, node, store) IN "
-    "(SELECT digest, node, store FROM holdings WHERE present = 0 AND seq < ? ORDER BY seq LIMIT ?)"
+_LAST_WITHDRAWN = (
+    "SELECT max(seq) FROM (SELECT seq FROM holdings WHERE present = 0 AND seq > ? AND seq < ? ORDER BY seq LIMIT ?)"
 )
-FORGOTTEN_ROWS = 1_000  # per transaction: about ten milliseconds
+_FORGET_WITHDRAWN = (
+    "DELETE FROM holdings WHERE present = 0 AND seq > ? AND seq <= ? AND (seq < ? OR NOT EXISTS "
+    f"(SELECT 1 FROM records WHERE {same_digest('records.digest', 'holdings.digest')} AND state = 0))"
+)
+FORGOTTEN_ROWS = 1_000  # examined per transaction: about ten milliseconds
 _PUT_ASIDE = "INSERT INTO quarantine (row, reason) VALUES (?, ?) ON CONFLICT DO NOTHING"
 _TRIM_ASIDE = (
     "DELETE FROM quarantine WHERE id <= (SELECT id FROM quarantine ORDER BY id DESC "
@@ -162,10 +165,10 @@ class Writer:
             self._check_open()
             await self._transaction(lambda: self._put_fact(key, value))
 
-    async def forget_withdrawn(self, before: Hlc) -> bool:
+    async def forget_withdrawn(self, after: Hlc, before: Hlc, expired: Hlc) -> Hlc | None:
         async with self._writing:
             self._check_open()
-            return await self._transaction(lambda: self._forget_withdrawn(before)) == FORGOTTEN_ROWS
+            return await self._transaction(lambda: self._forget_withdrawn(after, before, expired))
 
     async def leave(self) -> bool:
         """Commit pending chunk lists and mark the file clean; False if already closed. Raises `ManifestFailedError`."""
@@ -302,9 +305,11 @@ class Writer:
             await self._connection.execute(NOTE, self._sketch_store.note(counts))
         await self._connection.execute(SET_FACT, ("last_hlc", str(counts.last_hlc)))
 
-    async def _forget_withdrawn(self, before: Hlc) -> int:
-        await self._connection.execute(_FORGET_WITHDRAWN, (before, FORGOTTEN_ROWS))
-        return int((await self._connection.execute_fetchall("SELECT changes()"))[0][0])
+    async def _forget_withdrawn(self, after: Hlc, before: Hlc, expired: Hlc) -> Hlc | None:
+        rows = await self._connection.execute_fetchall(_LAST_WITHDRAWN, (after, before, FORGOTTEN_ROWS))
+        last: Hlc | None = rows[0][0]
+        await self._connection.execute(_FORGET_WITHDRAWN, (after, last, expired))
+        return last
 
     async def _put_fact(self, key: str, value: str | None) -> None:
         if value is None:

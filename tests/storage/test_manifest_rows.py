@@ -256,13 +256,26 @@ def test_only_old_withdrawn_holdings_are_deleted(tmp_path: Path) -> None:
     async def body(manifest: Manifest) -> None:
         old = [holding(D1, f"n{number}", present=False)._replace(seq=number) for number in range(1_200)]
         young, held = holding(D2, present=False)._replace(seq=5_000), holding(D3)._replace(seq=1)
-        await manifest.apply([Batch(Rows(holdings=(*old, young, held)))])
+        await manifest.apply([Batch(Rows((record(digest=D1),), (*old, young, held)))])
         fold = manifest.sketch().fold()
-        assert await manifest.forget_withdrawn(5_000)
-        assert not await manifest.forget_withdrawn(5_000)
+        assert await manifest.forget_withdrawn(-1, 5_000, expired=5_000) == 999
+        assert await manifest.forget_withdrawn(999, 5_000, expired=5_000) == 1_199
+        assert await manifest.forget_withdrawn(1_199, 5_000, expired=5_000) is None
         assert manifest.statements(D1) == ()
         assert (manifest.statements(D2), manifest.holdings(D3)) == ((young,), (held,))
         assert manifest.sketch().fold() == fold
+
+    with_manifest(tmp_path, body)
+
+
+def test_a_withdrawn_holding_without_a_record_is_deleted_before_it_expires(tmp_path: Path) -> None:
+    async def body(manifest: Manifest) -> None:
+        needed = holding(D1, present=False)._replace(seq=10)
+        missed = holding(D2, present=False)._replace(seq=11)
+        await manifest.apply([Batch(Rows((record(digest=D1),), (needed, missed)))])
+        await manifest.forget_withdrawn(-1, 5_000, expired=0)
+        assert manifest.statements(D1) == (needed,)
+        assert manifest.statements(D2) == ()
 
     with_manifest(tmp_path, body)
 
