@@ -8,7 +8,7 @@ usually chooses those holders anyway.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from protocol.gossip.members import Membership
@@ -28,12 +28,15 @@ class PartHolders:
     since_ms: int
     answered: set[NodeId] = field(default_factory=set)
 
-    def awaited(self, members: Membership, copies: int) -> list[NodeId]:
-        """Return the holders whose answer is needed before each part has `copies` copies that will stay."""
+    def awaited(self, members: Membership, copies: int, asked: Collection[NodeId] = ()) -> list[NodeId]:
+        """Return the holders whose answer is needed before each part has `copies` copies that will stay.
+
+        The nodes in `asked` are assumed to answer.
+        """
         awaited: dict[NodeId, None] = {}
         for group in self.groups:
             counted = {node: store for node, store in group if members.counts(node, store)}
-            silent = [node for node in counted if not self._knows_index(members, node)]
+            silent = [node for node in counted if node not in asked and not self._knows_index(members, node)]
             staying = {store for node, store in counted.items() if node not in silent}
             if len(staying) < copies and not (staying and _is_only_failure(members, silent)):
                 awaited |= dict.fromkeys(filter(members.is_around, silent))

@@ -188,11 +188,11 @@ class ReplicationBacklog:
             distinct[tuple(remote)] = None
         return PartHolders(tuple(distinct), self.ctx.now_ms)
 
-    def awaited_holders(self, pending: PendingReplication) -> list[NodeId]:
-        """Return the holders of a new index's parts that must still answer an offer of it."""
+    def awaited_holders(self, pending: PendingReplication, asked: Collection[NodeId] = ()) -> list[NodeId]:
+        """Return the holders of a new index's parts that must still answer an offer of it, if those `asked` do."""
         if pending.part_holders is None:
             return []
-        return pending.part_holders.awaited(self.members, self.ctx.min_copies(pending.record))
+        return pending.part_holders.awaited(self.members, self.ctx.min_copies(pending.record), asked)
 
     def on_answer(self, node: NodeId, record: Record) -> None:
         """Note that a node has stored or refused an offered record, and so is in contact."""

@@ -316,9 +316,7 @@ class Inbound:
             if self._awaits_offer(wanted, sources):
                 wanted.due_ms = now + PUSH_GRACE_MS
                 continue
-            source = sources[wanted.tries % len(sources)]  # try the holders in turn
-            if wanted.record.size > SMALL_BYTES and not wanted.tries:  # prefer a holder that can be dialled
-                source = next((node for node in sources if self.members.peers[node].address), source)
+            source = self._choose_source(wanted, sources, asks)
             if self._by_upload(wanted.record, source) and not wanted.alone(now):
                 if not self.members.connect(source):
                     wanted.tries += 1  # try the next holder while this one is being dialled
@@ -335,6 +333,15 @@ class Inbound:
         for node in sorted(node for node, batch in asks.items() if batch):
             self._transfer += 1
             self.ctx.send(node, m.UploadRequest(self._transfer, tuple(asks[node])))
+
+    def _choose_source(self, wanted: Wanted, sources: list[NodeId], asks: dict[NodeId, list[Digest]]) -> NodeId:
+        """Choose the holder to ask. After the first attempt, the holders are tried in turn."""
+        if wanted.tries:
+            return sources[wanted.tries % len(sources)]
+        if wanted.record.size > SMALL_BYTES:  # prefer a holder that can be dialled
+            return next((node for node in sources if self.members.peers[node].address), sources[0])
+        # A transfer costs far more than one small artifact, so prefer a holder that gets a request anyway.
+        return next((node for node in sources if 0 < len(asks.get(node, ())) < ASK_COUNT), sources[0])
 
     def _awaits_offer(self, wanted: Wanted, sources: list[NodeId]) -> bool:
         """Whether only its origin has a save's part. The origin decides which save gets its uplink."""

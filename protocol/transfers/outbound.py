@@ -148,10 +148,20 @@ class Outbound:
 
     def plan(self, pending: PendingReplication) -> None:
         """Choose peers for the copies that an artifact still lacks, and queue an offer to each."""
-        self._ask_holders(pending, self.backlog.awaited_holders(pending))  # an evacuation needs their answers too
-        if self.held:
+        part_holders = self.backlog.awaited_holders(pending)
+        if self.held:  # an evacuation needs their answers too
+            self._ask_holders(pending, part_holders)
             return
+        # Every trainer holds a database's earlier parts. The answers of the placement's targets are then enough.
+        needs_all = len(part_holders) + len(pending.receipts) <= self.ctx.min_copies(pending.record)
+        self._ask_holders(pending, part_holders if needs_all else ())
         self._ask_holders(pending, pending.stated)
+        self._ask_targets(pending)
+        if not needs_all:
+            self._ask_holders(pending, self.backlog.awaited_holders(pending, pending.asked))
+
+    def _ask_targets(self, pending: PendingReplication) -> None:
+        """Queue offers to the best-ranked stores, until the receipts and the open offers would be enough."""
         now = self.ctx.now_ms
         copies = pending.copies or self.ctx.min_copies(pending.record)
         candidates = self.backlog.candidates_of(pending.record)
