@@ -22,9 +22,11 @@ from protocol.context import Context
 from protocol.effects import DocumentChanged, Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.gossip.anti_entropy import AntiEntropy
+from protocol.gossip.batching import FORWARD
 from protocol.gossip.capabilities import FEATURES, Capabilities
 from protocol.gossip.documents import folder_of
 from protocol.gossip.members import WAKE, Membership
+from protocol.gossip.read_barrier import BARRIER, ReadBarrier
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
 from protocol.gossip.snapshot_sync import MANY_ROWS
@@ -60,12 +62,14 @@ from protocol.shutdown.audits import AUDIT, Audits
 from protocol.shutdown.drain import NodeDrain
 from protocol.shutdown.evacuation import PLAN, Evacuation
 from protocol.shutdown.sequence import Shutdown
+from protocol.sketch.cells import PREFIX_CELLS
 from protocol.streams.upload_order import parts_in_turn, turns
 from protocol.streams.view import StreamView
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.view import NOTHING, Base
 from protocol.transfers.adoption import Adoption
 from protocol.transfers.inbound import Inbound
+from protocol.transfers.interest import RowInterest
 from protocol.transfers.outbound import Outbound
 from protocol.transfers.publication import Publications
 from protocol.transfers.release import Releases
@@ -119,7 +123,7 @@ class NodeCore:
         self.retention = Retention(
             ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
-        self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
+        self._build_gossip()
         self.acceptance = Acceptance(ctx, self.backlog, series, self.policy.lineages, self._tell, self._on_accepted)
         self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
         self.adoption = Adoption(
@@ -128,7 +132,6 @@ class NodeCore:
         self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._stop_accepting)
         self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
         self.removed_nodes = RemovedNodes(ctx, self.members)
-        self.capabilities = Capabilities(ctx, self.members)
         self.drain = NodeDrain(ctx, self.members, self.backlog, self._stop_accepting, self._enqueue)
         self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
         self.root_peers = SharedRootPeers(ctx, self.members, self.publications, random)
@@ -146,6 +149,14 @@ class NodeCore:
         self._healing = False
         self._handlers = self._handler_of_each_event()
         self._readers = self._reader_of_each_message()
+
+    def _build_gossip(self) -> None:
+        self.capabilities = Capabilities(self.ctx, self.members)
+        self.interest = RowInterest(self.inbound, self.capabilities)
+        self.rumors = Rumors(
+            self.ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond, self.interest
+        )
+        self.read_barrier = ReadBarrier(self.rumors)
 
     def _build_maintenance(self) -> None:
         self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)
@@ -175,6 +186,7 @@ class NodeCore:
     def _link_to_later_components(self) -> None:
         """Give components the callbacks into those that are built after them."""
         self.members.lacks_streams = self.capabilities.lacks_streams
+        self.deletions.on_dropped = self.rumors.routine.note_dropped
         self.outbound.parts_in_turn = partial(parts_in_turn, self.streams)
         self.evacuation.turns = partial(turns, self.streams)
         self.swarms.tell_pieces = self.outbound.on_pieces
@@ -196,6 +208,7 @@ class NodeCore:
             e.Follow: self._on_follow,
             e.Declare: self.acceptance.declare,
             e.CatchUp: self._on_catch_up,
+            e.Refresh: self.read_barrier.on_refresh,
             e.Await: self.acceptance.await_copies,
             e.Want: lambda event: self.inbound.fetch_for_user(event.request, event.record, event.direct),
             e.Sync: self._on_sync,
@@ -244,9 +257,10 @@ class NodeCore:
             m.Hello: lambda peer, message: None,  # the session layer has read the first; ignore repeats
             m.Farewell: self.shutdown.on_farewell,
             m.Goodbye: self._on_goodbye,
-            m.RowsMessage: lambda peer, message: self.rumors.on_rows(peer, message.rows, message.backlog),
+            m.RowsMessage: lambda peer, x: self.rumors.on_rows(peer, x.rows, x.backlog, x.routine),
+            m.Hurry: self.read_barrier.on_hurry,
             m.CellsMessage: self.anti_entropy.on_cells,
-            m.CellsWanted: self.anti_entropy.on_cells_wanted,
+            m.CellsWanted: self._on_cells_wanted,
             m.Lacking: self.anti_entropy.on_lacking,
             m.Prints: self.anti_entropy.on_prints,
             m.TableWanted: self.snapshot_applier.on_wanted,
@@ -356,7 +370,14 @@ class NodeCore:
     def _on_catch_up(self, event: e.CatchUp) -> None:
         for node in event.dial:
             self.members.connect(node)
+        self.rumors.commit_deferred()
+        self.read_barrier.flood()
         self.anti_entropy.catch_up(event.since_ms, event.run)
+
+    def _on_cells_wanted(self, peer: NodeId, message: m.CellsWanted) -> None:
+        if message.count == PREFIX_CELLS:  # the peer is catching up, and our deferred rows would differ in each round
+            self.rumors.commit_deferred()
+        self.anti_entropy.on_cells_wanted(peer, message)
 
     def _on_timer(self, event: e.Timer) -> None:
         """Dispatch a timer. `PLAN` needs no handler, because `handle` steps the evacuation after every event."""
@@ -366,6 +387,10 @@ class NodeCore:
             self.swarms.wake()
         elif event.token == AUDIT:
             self.audits.on_timer()
+        elif event.token == FORWARD:
+            self.rumors.batches.end_pause()
+        elif event.token == BARRIER:
+            self.read_barrier.finish()
         elif event.token != PLAN:
             self._tick()
 
@@ -387,6 +412,8 @@ class NodeCore:
         self.retention.tick()
         self.deletions.tick()
         self.rotation.tick()
+        self.rumors.tick()
+        self.read_barrier.tick()
         self.anti_entropy.tick()
         self.guests.tick()
         self._advertise_backlog()
@@ -540,8 +567,10 @@ class NodeCore:
         if self.removed_nodes.on_record(record):
             self.sweep.hurry(self.ctx.now_ms)  # a removed node's copies stop counting, so repair begins
             self._replan()
-        if (node := self.capabilities.described_by(record)) and self.members.on_features(node):
-            self._replan()
+        if node := self.capabilities.described_by(record):
+            self.interest.on_members_changed()
+            if self.members.on_features(node):
+                self._replan()
         if correction := self.capabilities.on_record(record):
             self.acceptance.declare(correction)
         for hold in input_holds.on_record(self.streams, record):
@@ -669,6 +698,8 @@ class NodeCore:
             else:
                 self.outbound.on_return(node)
         if changes:
+            self.interest.on_members_changed()
+            self.rumors.hurry()  # repair needs a dead writer's last rows
             self.eviction.on_topology_change()
             self._replan()
         if self.members.twin is not None:
@@ -756,6 +787,7 @@ class NodeCore:
 
     def _on_flush_or_notice(self, event: e.Flush | e.Notice) -> None:
         """Start a flush or act on a preemption notice, first enqueueing our own artifacts that await repair."""
+        self.rumors.hurry()
         for record in self.repair.take_own():
             self._enqueue(record)
         if isinstance(event, e.Flush):

@@ -153,6 +153,14 @@ class CatchUp:
 
 
 @dataclass(frozen=True, slots=True)
+class Refresh:
+    """A user is about to read. The answer comes once the rows in the fleet's batches are committed here."""
+
+    request: int
+    local: bool = False  # the read concerns this node's own names, so its own batch is enough
+
+
+@dataclass(frozen=True, slots=True)
 class Await:
     """A user waits until the newest version of `name` has `copies` receipts over `domains` domains (0: default)."""
 
@@ -562,6 +570,7 @@ Event = (
     | Follow
     | Declare
     | CatchUp
+    | Refresh
     | Await
     | Want
     | Sync

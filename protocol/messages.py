@@ -81,11 +81,22 @@ class Hello:
 class RowsMessage:
     """Committed rows: pushed to both ring neighbours when new, or streamed to a peer that may lack them.
 
-    `backlog` marks a page of a long stream, after which more follows at once.
+    `backlog` marks a page of a long stream, after which more follows at once. `routine` says that the receiver may
+    batch all of the rows. Their authors have committed them, but the sender may not have.
     """
 
     rows: Rows
     backlog: bool = False
+    routine: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Hurry:
+    """Asks every node to forward its batch of routine rows for a read on `reader`, or answers that request."""
+
+    reader: NodeId
+    number: int
+    answer: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +333,7 @@ class ScopePage:
     more: bool
 
 
-AboutRows = RowsMessage | CellsMessage | CellsWanted | Lacking | Prints | TableWanted | TablePage
+AboutRows = RowsMessage | Hurry | CellsMessage | CellsWanted | Lacking | Prints | TableWanted | TablePage
 AboutBytes = (
     Offer
     | Take

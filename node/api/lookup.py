@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import cache, partial
 from glob import escape
 from heapq import nlargest
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
 NAMED_MAX = 10  # versions listed in an error message; `spore versions` lists all
 TYPED_CHARACTERS = 12  # of a digest, as the command line's tables show it
+REFRESH_SECONDS_MAX = 10.0  # a manifest whose writes hang can still be read
 NEWEST_TRIED = 100  # matches that are tried until one has a reachable copy
 
 
@@ -52,6 +54,16 @@ async def ask_core(agent: Agent, event: Callable[[int], e.Event]) -> f.Answer:
     if answer.error:
         raise ApiError(answer.error)
     return answer
+
+
+async def refresh(agent: Agent, pattern: str = "", seconds: float = REFRESH_SECONDS_MAX) -> None:
+    """Wait for the rows in the fleet's batches, unless a name or a glob cannot concern them."""
+    kind = agent.fleet.kind_of(pattern)
+    if (kind is not None and kind.namespace != "node") or not agent.core.read_barrier.is_needed(agent.now_ms()):
+        return
+    is_own = kind is not None and pattern.startswith(f"{kind.name}/{agent.node}/")
+    with suppress(TimeoutError):
+        await asyncio.wait_for(agent.ask(lambda number: e.Refresh(number, local=is_own)), seconds)
 
 
 def deadline_ms(agent: Agent, seconds: float) -> int:

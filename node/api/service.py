@@ -41,7 +41,7 @@ from node.api.handlers.transport import TransportHandler
 from node.api.handlers.trash import TrashHandler
 from node.api.handlers.unprotected import UnprotectedHandler
 from node.api.handlers.watch import WatchHandler
-from node.api.lookup import live_versions
+from node.api.lookup import live_versions, refresh
 from node.ipc.folder_names import record_name
 from node.ipc.interface import AgentApi
 from node.ipc.routes import ROUTES
@@ -109,6 +109,9 @@ class Service(AgentApi):
         handler = "shares" if command == "put_share" else ROUTES[command].handler  # a variant of `put`
         method: Callable[..., Any] = getattr(self._handlers[handler], command)
         return method
+
+    async def refresh(self, pattern: str) -> None:
+        await refresh(self._agent, pattern)
 
     def record_name(self, name: str) -> str:
         found, plain = record_name(self._agent.manifest, name), name.rstrip("/")

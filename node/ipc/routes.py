@@ -899,3 +899,13 @@ ROUTES: Mapping[str, Route] = {
 }
 COMMANDS = {command: route.arguments for command, route in ROUTES.items()}
 OWNERS_ONLY = frozenset(command for command, route in ROUTES.items() if route.owners_only)
+
+# The commands that first wait for the fleet's batched rows, each with the argument that selects its names, if any.
+READING: Mapping[str, str] = {
+    **dict.fromkeys(("get", "here", "files", "contents", "where", "versions", "snapshots", "wait", "outside"), "name"),
+    **dict.fromkeys(("rm", "hold", "rollback", "plan", "pin", "broadcast", "delivery", "read"), "name"),
+    **dict.fromkeys(("latest", "ls", "browse", "find", "counts", "expire", "age", "sync"), "glob"),
+    **dict.fromkeys(("risk", "drain", "remove", "missing"), ""),
+    "matching": "pattern",
+    "resolve": "text",
+}

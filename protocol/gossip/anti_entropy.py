@@ -36,8 +36,8 @@ from protocol.gossip.members import Membership
 from protocol.gossip.snapshot_sync import MANY_ROWS, SnapshotReader
 from protocol.sketch.cells import CELLS_MAX, PREFIX_CELLS
 from protocol.sketch.differences import DIFFERENCES_MAX, cells_for, decode, estimate
-from protocol.sketch.fingerprints import cluster_key, record_fingerprint
-from protocol.values import NodeId, Record
+from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, record_fingerprint
+from protocol.values import NodeId, Record, Rows
 
 QUIET_MS = 1_000  # compare only after this long without changes, so that rows in flight are no difference
 GOSSIP_INTERVALS_MAX = 3  # under constant load, a difference is exchanged anyway after this many intervals
@@ -75,6 +75,7 @@ class AntiEntropy:
         self._level_ms: dict[NodeId, int] = {}  # we have all the rows that the peer had at this time
         self._complete_ms: dict[NodeId, int] = {}  # when a comparison last found no row that only the peer has
         self._behind_ms: dict[NodeId, int] = {}  # when the peer has since seemed to have rows that we lack
+        self._missing: dict[NodeId, set[int]] = {}  # the rows of that comparison that the peer has yet to send
         self._awaited: dict[NodeId, tuple[int, frozenset[int]]] = {}  # when a peer had these rows, which we lacked
         self._only_ours: dict[NodeId, tuple[int, Collection[int]]] = {}  # when a peer lacked these rows; see `catch_up`
         self._obsolete: set[int] = set()  # the fingerprints of received records that retention drops
@@ -141,12 +142,27 @@ class AntiEntropy:
             self._obsolete.clear()
         self._obsolete.add(record_fingerprint(cluster_key(self.ctx.fleet.cluster), record))
 
+    def on_routine_rows(self, peer: NodeId, rows: Rows) -> None:
+        """Note received rows that were known or routine. In a busy fleet, every comparison finds some of those."""
+        missing = self._missing.get(peer)
+        if missing is None:
+            return
+        key = cluster_key(self.ctx.fleet.cluster)
+        missing.difference_update(record_fingerprint(key, record) for record in rows.records)
+        missing.difference_update(holding_fingerprint(key, holding) for holding in rows.holdings)
+        self._note_missing(peer, missing)
+
+    def _note_missing(self, peer: NodeId, missing: set[int]) -> None:
+        self._missing[peer] = missing
+        if not missing:
+            del self._missing[peer]
+            self._complete_ms[peer] = self.ctx.now_ms
+            self._behind_ms.pop(peer, None)
+
     def _note_lacking(self, peer: NodeId, fingerprints: Collection[int]) -> None:
         """Record which of a peer's rows we lack. Its later rows do not count, nor rows that we reject."""
         now, before = self.ctx.now_ms, self._awaited.pop(peer, None)
-        if self._obsolete.issuperset(fingerprints):
-            self._complete_ms[peer] = now
-            self._behind_ms.pop(peer, None)
+        self._note_missing(peer, set(fingerprints) - self._obsolete)
         if now >= self._hurry_until_ms:
             return
         tries_max = 1 if self._keeps_retired(peer) else POISON_TRIES
@@ -210,6 +226,7 @@ class AntiEntropy:
         if now >= self._forget_due_ms:
             self._forget_due_ms = now + RETRY_MS_MAX
             self._obsolete.clear()
+            self._missing.clear()
             self._tried = {key: tried for key, tried in self._tried.items() if now < tried[1] + RETRY_MS_MAX}
         if self.tables.is_reading():
             self._due_ms = now  # compare as soon as the snapshot sync ends
@@ -241,6 +258,7 @@ class AntiEntropy:
             return
         found = decode(own, theirs)
         self._behind_ms[peer] = self.ctx.now_ms  # unless `_note_lacking` finds no missing row
+        self._missing.pop(peer, None)
         if found.complete:
             self.larger_peers.clear()
             self.tables.level()

@@ -28,7 +28,8 @@ from protocol.values import NodeId, Record, text_in
 
 STREAMS = "streams"  # it stores the parts of composite artifacts
 GUESTS = "guests"  # it enforces the scopes of guests
-FEATURES = (GUESTS, STREAMS)  # of this release
+BATCHES = "batches"  # it forwards `Hurry`, so that other nodes may delay routine rows
+FEATURES = (BATCHES, GUESTS, STREAMS)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
 
 

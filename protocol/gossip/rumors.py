@@ -1,18 +1,24 @@
 """Pushes new rows: ours go to both ring neighbours once committed; a peer's are filtered, committed and forwarded.
 
-Anti-entropy reaches the nodes that this misses. Only committed rows count as seen. A peer that sends an outdated row
-gets the newer one in reply.
+Routine rows, such as those of games, are forwarded and committed in batches instead (see batching.py). An urgent row
+never overtakes them: the node first sends or commits its batch, so a deletion meets every row that its author knew.
+
+Anti-entropy reaches the nodes that this misses. A row whose commit fails does not count as seen. A peer that sends an
+outdated row gets the newer one in reply.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from typing import Protocol
 
 from protocol import messages as m
 from protocol.context import Context
 from protocol.gossip.anti_entropy import AntiEntropy
+from protocol.gossip.batching import Batches
 from protocol.gossip.members import Membership
 from protocol.gossip.removed_nodes import SIGNATURE, is_administrative
+from protocol.gossip.routine_rows import RoutineRows
 from protocol.names import publishable
 from protocol.values import (
     SPACE_MARK,
@@ -33,6 +39,19 @@ PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
 DIRECT_MAX = 2  # an author reaches this many nodes directly: its two ring neighbours
 
 
+class Interest(Protocol):
+    """Says how soon the rest of the core needs a peer's routine rows."""
+
+    def may_batch(self) -> bool:
+        """Whether this node may delay any row."""
+
+    def awaits(self, holding: Holding) -> bool:
+        """Whether a transfer or a request is waiting for this holding."""
+
+    def wants(self, rows: Rows) -> bool:
+        """Whether these rows will let this node fetch content."""
+
+
 class Rumors:
     def __init__(
         self,
@@ -41,59 +60,133 @@ class Rumors:
         anti_entropy: AntiEntropy,
         heard: Callable[[Rows, bool], None],
         beyond: Callable[[Record, list[Record]], bool],
+        interest: Interest,
     ) -> None:
         self.ctx = ctx
         self.members = members
         self.anti_entropy = anti_entropy
         self.heard = heard
         self.beyond = beyond
+        self.interest = interest
+        self.routine = RoutineRows(ctx, members)
+        self.batches = Batches(ctx, members)
         self._outbox: list[tuple[Rows, Collection[NodeId]]] = []  # this event's rows, and who already has them
 
     def tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
         """Announce rows that this node created and committed.
 
-        Local components get them at once. The ring neighbours get them at the end of the event, except those in
-        `knowing`, which get them in a receipt.
+        Local components get them at once. The ring neighbours get urgent rows at the end of the event, except those in
+        `knowing`, which get them in a receipt. The nodes on our root get routine rows at once, as they see the files.
         """
-        if rows:
-            self.anti_entropy.changed()
+        if not rows:
+            return
+        self.anti_entropy.changed()
+        if self._is_batched(rows):
+            self.batches.forward(self.batches.without_deferred(rows), self.ctx.node)
+            for peer in filter(self.members.connect, self.members.root_peers()):
+                self._send(rows, peer, routine=True)
+        else:
+            self.commit_deferred()
             self._outbox.append((rows, knowing))
-            self.heard(rows, False)
+        self.heard(rows, False)
+
+    def _is_batched(self, rows: Rows, routine: bool = False) -> bool:
+        """Whether rows go into a batch. `routine` is the sender's judgement, from records that we may not have."""
+        is_small_fleet = len(self.members.alive) <= DIRECT_MAX
+        return not is_small_fleet and (routine or self.routine.are_routine(rows)) and self.interest.may_batch()
 
     def flush(self) -> None:
         """Send all rows of this event together, so that a commit of a thousand puts is one message."""
         if self._outbox:
-            told, self._outbox = self._outbox, []
-            for neighbour in sorted(self.members.neighbours()):
-                self._send(joined(rows for rows, knowing in told if neighbour not in knowing), neighbour)
+            self.batches.end_pause()
+        batch = self.batches.take_unsent()
+        urgent = self._outbox
+        if not (batch or urgent):
+            return
+        self._outbox = []
+        for neighbour in sorted(self.members.neighbours()):
+            self._send(joined(rows for rows, source in batch if neighbour != source), neighbour, routine=True)
+            self._send(joined(rows for rows, knowing in urgent if neighbour not in knowing), neighbour)
 
-    def on_rows(self, peer: NodeId, rows: Rows, backlog: bool = False) -> None:
-        """Commit a peer's new rows and act on them once they are durable. Reply to outdated rows."""
-        self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
+    def tick(self) -> None:
+        if self.batches.is_active:
+            self.anti_entropy.changed()  # a comparison would only find the batches
+        if self.batches.is_commit_due():
+            self.commit_deferred()
+
+    def hurry(self) -> None:
+        """Commit and forward this node's batches now."""
+        self.batches.hurry()
+        self.commit_deferred()
+
+    def on_rows(self, peer: NodeId, rows: Rows, backlog: bool = False, routine: bool = False) -> None:
+        """Commit or defer a peer's new rows, and act on them once they are durable. Reply to outdated rows."""
         self.anti_entropy.on_records(peer, rows.records)
+        unseen = self.batches.without_deferred(rows)
+        new = self._new_among(unseen)
+        if new and (backlog or not self._is_batched(new, routine)):
+            self._commit_urgent(peer, new, backlog)
+        else:
+            self._batch(peer, new)
+            self._commit_if_needed(peer, rows)
+            self.anti_entropy.on_routine_rows(peer, rows)
+        if new != unseen:
+            self._answer_outdated(peer, unseen)
+
+    def _new_among(self, rows: Rows) -> Rows:
+        self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
         records = [record for record in rows.records if self._is_new_record(record)]
         holdings = [holding for holding in rows.holdings if self._is_new_holding(holding)]
         members = [member for member in rows.members if self._is_new_member(member)]
-        rumors = Rows(tuple(records), tuple(holdings), tuple(members))
-        if rumors:
-            self.anti_entropy.changed()
-            if backlog:
-                self.anti_entropy.on_backlog_page()
-                self.ctx.catalog.drop_statements(holding.digest for holding in holdings)
-            self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))
-        if len(records) + len(holdings) + len(members) < len(rows.records) + len(rows.holdings) + len(rows.members):
-            self._answer_outdated(peer, rows)
+        return Rows(tuple(records), tuple(holdings), tuple(members))
+
+    def _batch(self, peer: NodeId, new: Rows) -> None:
+        if not new:
+            return
+        self.anti_entropy.changed()
+        self.routine.note_new(new.records)
+        self.batches.forward(new, peer)
+        self.batches.defer(new)
+        self.batches.is_wanted = self.batches.is_wanted or self.interest.wants(new)
+
+    def _commit_if_needed(self, peer: NodeId, received: Rows) -> None:
+        """Commit the deferred rows if they are due. Otherwise commit only the holdings that a transfer waits for."""
+        is_prompt = peer in self.members.root_peers() or self.anti_entropy.is_hurrying(self.ctx.now_ms)
+        if is_prompt or self.batches.is_commit_due():
+            self.commit_deferred()
+        else:
+            self._commit_routine(Rows(holdings=tuple(filter(self.interest.awaits, received.holdings))))
+
+    def commit_deferred(self) -> None:
+        self._commit_routine(self.batches.take_deferred())
+
+    def _commit_routine(self, rows: Rows) -> None:
+        """Commit the rows that are still new: an offer may have brought a record, or retention may drop it by now."""
+        new = self._new_among(rows) if rows else rows
+        if new:
+            self.ctx.commit(Batch(new), lambda: self._apply(new, backlog=False))
+
+    def _commit_urgent(self, peer: NodeId, new: Rows, backlog: bool) -> None:
+        self.commit_deferred()
+        self.anti_entropy.changed()
+        if backlog:
+            self.anti_entropy.on_backlog_page()
+            self.ctx.catalog.drop_statements(holding.digest for holding in new.holdings)
+        self.ctx.commit(Batch(new), lambda: self._committed(new, peer, backlog))
 
     def _committed(self, rumors: Rows, source: NodeId, backlog: bool) -> None:
         """Forward committed rows, unless their author is a member of a fleet so small that it reached every node."""
-        for record in rumors.records:
-            self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
-        self.anti_entropy.changed()
         if backlog:  # marked again at commit, or a sweep may start before slow rows are visible
             self.anti_entropy.on_backlog_page()
         if len(self.members.alive) > DIRECT_MAX or source in self.members.guests:
             self._outbox.append((rumors, {source, *self.anti_entropy.larger_peers} if backlog else (source,)))
-        self.heard(rumors, backlog)
+        self._apply(rumors, backlog)
+
+    def _apply(self, committed: Rows, backlog: bool) -> None:
+        for record in committed.records:
+            self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
+        self.anti_entropy.changed()
+        self.heard(committed, backlog)
 
     def _is_new_record(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
@@ -168,7 +261,7 @@ class Rumors:
             tuple(ours for row, ours in members if ours is not None and ours.seq > row.seq),
         )
         if better:
-            self._send(better, peer)
+            self._send(better, peer, self._is_batched(better))
 
     def session_up(self, peer: NodeId, hello: m.Hello) -> None:
         self._member_up(peer, hello.member)
@@ -186,10 +279,10 @@ class Rumors:
             self._outbox.append((rows, (source,)))
         self.heard(rows, False)
 
-    def _send(self, rows: Rows, peer: NodeId) -> None:
+    def _send(self, rows: Rows, peer: NodeId, routine: bool = False) -> None:
         if rows:
             for page in pages(rows):
-                self.ctx.send(peer, m.RowsMessage(page))
+                self.ctx.send(peer, m.RowsMessage(page, routine=routine))
 
 
 def pages(rows: Rows) -> list[Rows]:

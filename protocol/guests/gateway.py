@@ -368,6 +368,8 @@ class Gateway:
             if guest.follows and rows:
                 readable = self._access(guest).readable(rows.records)
                 self._send(guest, self._with_holdings(replace(rows, records=readable)))
+                if any(map(self.rumors.routine.covers, readable)):
+                    self.rumors.batches.note_follower()
 
     def _send(self, guest: Guest, rows: Rows) -> None:
         for page in pages(rows) if rows else ():

@@ -91,6 +91,7 @@ class Deletions:
         self.ctx = ctx
         self.backlog = backlog
         self.announce = announce
+        self.on_dropped: Callable[[Sequence[Record]], None] = lambda records: None  # see `RoutineRows.note_dropped`
         self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
         # Durable versions whose private copy is kept because audited nodes hold the others; each with the removed file.
@@ -161,6 +162,7 @@ class Deletions:
         for key in drop.batch.forget_records:  # a repair that began during the commit would otherwise never end
             self.backlog.drop(key)
             self.backlog.backups.forget(key)
+        self.on_dropped(drop.live)
         self.announce(drop.batch.rows)
         self._queue_for_writers(drop.live, drop.batch.rows)
         borrowed = tuple(place for place in drop.removable if is_root_peers_file(self.backlog.members, place))

@@ -104,7 +104,7 @@ def _pack_rows(x: m.RowsMessage) -> Packed:
         [pack_record(r) for r in x.rows.records],
         [pack_holding(h) for h in x.rows.holdings],
         [pack_member(member) for member in x.rows.members],
-        *([True] if x.backlog else []),
+        *([x.backlog, True] if x.routine else [True] if x.backlog else []),
     ]
 
 
@@ -116,6 +116,7 @@ def _unpack_rows(f: Packed) -> m.RowsMessage:
             tuple(unpack_member(x) for x in as_list(f[2], ROWS_MAX, "members")),
         ),
         backlog=len(f) > 3 and f[3] is True,  # older releases omit it
+        routine=len(f) > 4 and f[4] is True,
     )
 
 
@@ -338,6 +339,12 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
         2,
         lambda x: [x.store, x.nonce],
         lambda f: m.RootPeerHello(as_bytes(f[0], STORE_BYTES, "store"), as_bytes(f[1], NONCE_BYTES, "nonce")),
+    ),
+    47: (
+        m.Hurry,
+        3,
+        lambda x: [x.reader, x.number, x.answer],
+        lambda f: m.Hurry(as_node(f[0]), as_int(f[1], SEQ_MAX, "number"), as_bool(f[2], "answer")),
     ),
 }
 _TABLE |= CLAIMS_TABLE

@@ -83,6 +83,7 @@ class Oracle(retention.History):
         self.released_ms: dict[RecordKey, int] = {}  # when its origin first dropped the WAL entry
         self._emptied: dict[RecordKey, dict[StoreDisk, int]] = {}  # the stores that had deleted its content
         self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # the hops that a record took to reach a node
+        self._sent: set[RecordKey] = set()  # the first sender of each had committed it
         self._hop: dict[RecordKey, dict[NodeId, int]] = {}
         self._committed: dict[NodeId, dict[RecordKey, None]] = {}
         self._stated: dict[tuple[HoldingKey, int], bool] = {}
@@ -272,7 +273,7 @@ class Oracle(retention.History):
     def sending(self, node: NodeId, peer: NodeId, message: Message) -> None:
         self.on_sending(node, peer, message)
         if isinstance(message, m.RowsMessage):
-            self._check_rows(node, peer, message.rows)
+            self._check_rows(node, peer, message.rows, message.routine)
         elif isinstance(message, m.Receipt):
             for holding in message.holdings:
                 self._check_holding(node, holding)
@@ -284,19 +285,22 @@ class Oracle(retention.History):
             if self.fleet.host(peer).excluded and not message.answers:
                 self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
 
-    def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
+    def _check_rows(self, node: NodeId, peer: NodeId, rows: Rows, routine: bool) -> None:
         """Check that the rows that a node sends are committed and true, and count each record's gossip hops."""
         for record in rows.records:
-            self._check_record(node, peer, record)
+            self._check_record(node, peer, record, routine)
         said = self._checked
         if said is None or said[1] is not rows or said[0] != node or said[2] != self.schedule.now_ms:
             self._checked = (node, rows, self.schedule.now_ms)
             for holding in rows.holdings:
                 self._check_holding(node, holding)
 
-    def _check_record(self, node: NodeId, peer: NodeId, record: Record) -> None:
-        if record.key not in self._committed[node]:
+    def _check_record(self, node: NodeId, peer: NodeId, record: Record, routine: bool = False) -> None:
+        """A node may relay a routine record before its own commit, but only once another node has committed it."""
+        is_relayed = routine and record.origin != node and record.key in self._sent
+        if record.key not in self._committed[node] and not is_relayed:
             self.violation(f"{node} sent {record.name} to {peer} before committing it")
+        self._sent.add(record.key)
         hops = self._hop.setdefault(record.key, {})
         if node in hops and peer not in hops:
             hops[peer] = hops[node] + 1

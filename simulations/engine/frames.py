@@ -37,7 +37,9 @@ class Frames:
         """Return a message's frame and its decoded form. `newer` simulates a sender of a future version."""
         if newer:
             return self._from_later(message)
-        content = message.rows if isinstance(message, RowsMessage) and not message.backlog else message
+        content: object = message
+        if isinstance(message, RowsMessage) and not (message.backlog or message.routine):
+            content = message.rows
         if self._last is not content or self._decoded is None:
             self._frame = wire.encode(message)
             if len(self._frame) > wire.MESSAGE_BYTES_MAX:

@@ -9,8 +9,8 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "gossips received rows before they are committed",
         "protocol/gossip/rumors.py",
-        "            self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))",
-        "            self.ctx.commit(Batch(rumors), lambda: None)\n            self._committed(rumors, peer, backlog)",
+        "        self.ctx.commit(Batch(new), lambda: self._committed(new, peer, backlog))",
+        "        self.ctx.commit(Batch(new), lambda: None)\n        self._committed(new, peer, backlog)",
         "seeds crash",
     ),
     Mutant(

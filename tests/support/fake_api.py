@@ -53,6 +53,9 @@ class FakeApi:
     def route(self, command: str) -> Callable[..., Any]:
         return getattr(self, command)
 
+    async def refresh(self, pattern: str) -> None:
+        pass
+
     def record_name(self, name: str) -> str:
         return name.rstrip("/") if name.rstrip("/") in self.folders else name
 

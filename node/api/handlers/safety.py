@@ -21,7 +21,7 @@ from node.api import responses as r
 from node.api.handlers.backup import back_up_all, require_bucket
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
-from node.api.lookup import deadline_ms, newest_of
+from node.api.lookup import deadline_ms, newest_of, refresh
 from node.api.responses import totals
 from node.api.snapshots import as_file
 from node.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_version
@@ -161,6 +161,8 @@ class SafetyHandler:
         until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
         if outside:
             require_bucket(self.agent)
+        if not brief:
+            await refresh(agent, seconds=deadline_seconds / 10)  # the uploads need most of the time
         inspection = Inspection(agent, patterns, group, brief)
         verified = elsewhere and _patterns("elsewhere", elsewhere)
         if user and verified:  # the agent must not walk directories that another user names

@@ -1,0 +1,80 @@
+"""Decides which rows may be gossiped and committed in batches.
+
+A self-play fleet creates a record and a dozen holdings for every game. Few nodes need these *routine* rows at once, and
+a node that learns of them late only keeps more data. They are the recent rows about a kind with `namespace: node`:
+
+- a live member's new version or snapshot, and its retirement of its own old snapshots
+- the holding of such content
+- the retraction of a holding, once retention has dropped the content's record
+
+Every other row is *urgent*: models, tombstones, leases, members, and the retraction of a copy that still counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from protocol.catalog_cache import BoundedCache
+from protocol.clock import stamp_ms
+from protocol.composites import retired_epoch, retirement_of
+from protocol.context import Context
+from protocol.gossip.members import Membership
+from protocol.values import DELETED_BYTES, Digest, Hlc, Holding, Record, Rows, State, text_in
+
+RECENT_MS = 30_000  # an older row was missed, and the rules already expect every node to know its holders
+EXPIRY_SECONDS_MIN = 3_600  # with a shorter `expire_after`, a late snapshot could make its stream look idle
+
+
+class RoutineRows:
+    def __init__(self, ctx: Context, members: Membership) -> None:
+        self.ctx = ctx
+        self.members = members
+        # Whether the routine record with each digest is still kept. The manifest lacks deferred and dropped records.
+        self._is_kept: BoundedCache[Digest, bool] = BoundedCache()
+
+    def are_routine(self, rows: Rows) -> bool:
+        """Whether all of these rows are routine."""
+        if rows.members or not all(self._is_recent(record.hlc) and self.covers(record) for record in rows.records):
+            return False
+        self.note_new(rows.records)
+        return all(map(self._is_routine_holding, rows.holdings))
+
+    def note_new(self, records: Iterable[Record]) -> None:
+        """Note routine records, so that their holdings are recognized before the records are committed."""
+        for record in records:
+            self._is_kept.put(record.digest, True)
+
+    def note_dropped(self, records: Iterable[Record]) -> None:
+        """Note the records that retention has dropped, so that the retractions of their copies are routine."""
+        for record in filter(self.covers, records):
+            self._is_kept.put(record.digest, False)
+
+    def covers(self, record: Record) -> bool:
+        """Whether a record belongs to the steady output of a live member."""
+        if record.state is not State.LIVE or record.conflict_of or text_in(record.meta, DELETED_BYTES):
+            return False
+        if record.origin != self.ctx.node and record.origin not in self.members.alive:
+            return False
+        retired = retired_epoch(record.name)
+        if retired is None:
+            return self.covers_name(record.name)
+        retirement = retirement_of(record)
+        is_writers_pruning = retirement is not None and retirement.through is None and bool(retirement.kept)
+        return is_writers_pruning and self.covers_name(retired[0])
+
+    def covers_name(self, name: str) -> bool:
+        kind = self.ctx.kind(name)
+        if kind is None or kind.namespace != "node":
+            return False
+        return kind.expire_after_seconds is None or kind.expire_after_seconds >= EXPIRY_SECONDS_MIN
+
+    def _is_routine_holding(self, holding: Holding) -> bool:
+        if not self._is_recent(holding.seq):
+            return False
+        is_kept = self._is_kept.get(holding.digest)
+        if not holding.present:
+            return is_kept is False and not self.ctx.catalog.sharers(holding.digest)
+        return is_kept is not None or any(map(self.covers, self.ctx.catalog.sharers(holding.digest)))
+
+    def _is_recent(self, stamp: Hlc) -> bool:
+        return abs(self.ctx.now_ms - stamp_ms(stamp)) < RECENT_MS
