@@ -301,22 +301,11 @@ class Inbound:
         asks: dict[NodeId, list[Digest]] = {}
         running = sum(1 for peer, _ in self.incoming if peer == self.ctx.node)
         answering = Counter(incoming.peer for incoming in self.incoming.values() if incoming.answers)
-        for digest in self._due(now):
-            wanted = self.wanted.pop(digest)
-            is_held = self.policy.can_acknowledge(wanted.record) if wanted.offered_by else self.ctx.holds(digest)
-            if is_held or digest in self.arriving:
-                continue
-            may_be_deleted = wanted.tries or is_save_part(wanted.record)
-            if may_be_deleted and self.policy.refusal(wanted.record).code is Code.DELETED:
-                continue  # it was deleted since the first attempt, or its save was skipped
-            self.wanted[digest] = wanted  # moves it to the end of the queue
-            sources = holders(self.ctx, self.members, digest, wanted.offered_by)
-            if not sources:
-                continue
-            if self._awaits_offer(wanted, sources):
-                wanted.due_ms = now + PUSH_GRACE_MS
-                continue
-            source = self._choose_source(wanted, sources, asks)
+        fetchable = self._fetchable(now)
+        held_counts = Counter(node for _, sources in fetchable for node in sources)
+        for wanted, sources in fetchable:
+            digest = wanted.record.digest
+            source = self._choose_source(wanted, sources, held_counts)
             if self._by_upload(wanted.record, source) and not wanted.alone(now):
                 if not self.members.connect(source):
                     wanted.tries += 1  # try the next holder while this one is being dialled
@@ -334,14 +323,33 @@ class Inbound:
             self._transfer += 1
             self.ctx.send(node, m.UploadRequest(self._transfer, tuple(asks[node])))
 
-    def _choose_source(self, wanted: Wanted, sources: list[NodeId], asks: dict[NodeId, list[Digest]]) -> NodeId:
+    def _fetchable(self, now_ms: int) -> list[tuple[Wanted, list[NodeId]]]:
+        """Return the due downloads that have a live holder, each with its holders. Forget the unneeded ones."""
+        fetchable = []
+        for digest in self._due(now_ms):
+            wanted = self.wanted.pop(digest)
+            is_held = self.policy.can_acknowledge(wanted.record) if wanted.offered_by else self.ctx.holds(digest)
+            if is_held or digest in self.arriving:
+                continue
+            may_be_deleted = wanted.tries or is_save_part(wanted.record)
+            if may_be_deleted and self.policy.refusal(wanted.record).code is Code.DELETED:
+                continue  # it was deleted since the first attempt, or its save was skipped
+            self.wanted[digest] = wanted  # moves it to the end of the queue
+            sources = holders(self.ctx, self.members, digest, wanted.offered_by)
+            if self._awaits_offer(wanted, sources):
+                wanted.due_ms = now_ms + PUSH_GRACE_MS
+            elif sources:
+                fetchable.append((wanted, sources))
+        return fetchable
+
+    def _choose_source(self, wanted: Wanted, sources: list[NodeId], held_counts: Counter[NodeId]) -> NodeId:
         """Choose the holder to ask. After the first attempt, the holders are tried in turn."""
         if wanted.tries:
             return sources[wanted.tries % len(sources)]
         if wanted.record.size > SMALL_BYTES:  # prefer a holder that can be dialled
             return next((node for node in sources if self.members.peers[node].address), sources[0])
-        # A transfer costs far more than one small artifact, so prefer a holder that gets a request anyway.
-        return next((node for node in sources if 0 < len(asks.get(node, ())) < ASK_COUNT), sources[0])
+        # A transfer costs far more than one small artifact, so prefer the holder of most. Full requests are spread.
+        return max(sources, key=lambda node: min(held_counts[node], ASK_COUNT))
 
     def _awaits_offer(self, wanted: Wanted, sources: list[NodeId]) -> bool:
         """Whether only its origin has a save's part. The origin decides which save gets its uplink."""
