@@ -29,7 +29,7 @@ from protocol.sketch.cells import (
     unpack_fields,
 )
 
-BATCH_ITEMS_MIN = 512  # 8 ms of pure Python; below that, loading numpy does not pay off
+BATCH_ITEMS_MIN = 4_096  # 65 ms of pure Python; below that, loading numpy does not pay off
 WARM_ITEMS_MIN = 96  # the same once numpy is loaded: twice as fast as one by one
 WAITING_ITEMS_MAX = 16_384  # buffered changes are applied at this count or on the next read: about 10 ms
 
