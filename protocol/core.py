@@ -25,7 +25,7 @@ from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.batching import FORWARD
 from protocol.gossip.capabilities import FEATURES, Capabilities
 from protocol.gossip.documents import folder_of
-from protocol.gossip.members import WAKE, Membership
+from protocol.gossip.members import RESTATE_MS_MIN, WAKE, Membership
 from protocol.gossip.read_barrier import BARRIER, ReadBarrier
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
@@ -441,13 +441,19 @@ class NodeCore:
             self._advertise_backlog()  # a node that leaves now reports its backlog in its goodbye instead
 
     def _advertise_backlog(self) -> None:
-        own = [*(pending.record for pending in self.backlog.own_open()), *self.repair.own_waiting()]
+        own = [pending.record for pending in self.backlog.own_open() if not self._is_routine_upload(pending)]
+        own += self.repair.own_waiting()
         self.members.state(at_risk_count=count_artifacts(own), at_risk_bytes=sum(record.size for record in own))
         batch = self.members.restatement()
         if batch is not None:
             self.ctx.commit(
                 batch, lambda: self.rumors.tell(batch.rows), lambda _: self.members.on_restatement_failed(batch)
             )
+
+    def _is_routine_upload(self, pending: PendingReplication) -> bool:
+        """Whether to leave an artifact out of our member row. A busy player nearly always has a game on its way."""
+        is_new = self.ctx.now_ms - pending.since_ms < RESTATE_MS_MIN and not self.inbound.stopping
+        return is_new and self.rumors.batches.is_active and self.rumors.routine.covers(pending.record)
 
     # --- committed rows ---
 
