@@ -14,11 +14,12 @@ from simulations.reporting.samples import Samples
 from simulations.workloads import options as o
 from simulations.workloads.fleets import generate_fleet
 from simulations.workloads.options import FAULT_NAMES, Options
-from simulations.workloads.script import Action, InvalidCaseError, Request, actions_of
+from simulations.workloads.script import Action, InvalidCaseError, Request, Write, actions_of
 from simulations.world import World
 
 NODES_MIN = 3  # an origin and two stores for its copies
 REST_MS = 5_000  # the workload continues this long after the last scripted fault
+GOSSIP_ROUNDS = 5  # a hosts file with a long gossip interval gets this many intervals to converge
 NODES_MAX = 10_000  # the largest cluster that the protocol's limits allow
 
 Watch = Callable[[float, float], None]  # gets (virtual seconds, workload duration); may raise to abort the run
@@ -48,7 +49,7 @@ SCENARIOS: dict[str, str] = {
     "runs-bucket": "as runs, with one machine and the bucket of `--to`",
     "alerts": "a run or a holder has one problem, or none; a webhook must hear of it although a sender fails",
     "broadcast": "100 GB from one node to all, over unequal uplinks, while some receivers die",
-    "rehearsal": "a what-if run: a normal workload, with only the faults of --kill, --partition and --fill",
+    "rehearsal": "a what-if run: a normal workload or --write, with only the faults of --kill, --partition and --fill",
 }
 _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
     "first-light": o.first_light,
@@ -84,7 +85,7 @@ class Case:
     """All inputs of a run. Fields that are None come from the seed or the scenario.
 
     `fleet` replaces the generated cluster, and `hosts` names its file for `command`. `requests` are faults from the
-    command line. `watch` receives progress and does not affect the run.
+    command line, and `writes` is its workload. `watch` receives progress and does not affect the run.
     """
 
     scenario: str = "first-light"
@@ -96,6 +97,9 @@ class Case:
     operations: int | None = None
     faults: tuple[str, ...] | None = None
     requests: tuple[Request, ...] = ()
+    writes: tuple[Write, ...] = ()
+    disk_bytes: int | None = None
+    converge_within_ms: int | None = None
     watch: Watch | None = field(default=None, compare=False)
 
     @property
@@ -106,6 +110,11 @@ class Case:
         elif self.nodes is not None:
             words.append(f"--nodes {self.nodes}")
         words += [f"--{request.option} {quote(request.text)}" for request in self.requests]
+        words += [f"--write {quote(write.text)}" for write in self.writes]
+        if self.disk_bytes is not None:
+            words.append(f"--disk {self.disk_bytes}")
+        if self.converge_within_ms is not None:
+            words.append(f"--converge-within {self.converge_within_ms / 1000}")
         if self.faults is not None:
             words.append(f"--faults {','.join(self.faults) or 'none'}")
         if self.operations is not None:
@@ -171,6 +180,17 @@ def _as_asked(options: Options, case: Case, fleet: Fleet) -> Options:
         options = replace(options, operations=case.operations)
     if case.seconds is not None:
         options = replace(options, busy_ms=case.seconds * 1000)
+    if case.writes:
+        options = o.with_writes(options, case.writes)
+    if case.writes or case.converge_within_ms is not None:  # a fault that never occurs would prove nothing
+        options = replace(options, busy_ms=max(options.busy_ms, _end_ms(script)))
+    gossip_ms = round(fleet.routing.gossip_interval_seconds * 1000)
+    options = replace(
+        options,
+        capacity_bytes=case.disk_bytes or options.capacity_bytes,
+        converge_within_ms=case.converge_within_ms,
+        heal_ms_max=max(options.heal_ms_max, case.converge_within_ms or 0, GOSSIP_ROUNDS * gossip_ms),
+    )
     if case.faults is not None:
         unknown = [name for name in case.faults if name not in FAULT_NAMES]
         if unknown:

@@ -14,9 +14,11 @@ from random import Random
 from typing import NamedTuple
 
 from protocol.core import TICK_MS
+from protocol.errors import Reason
 from protocol.fleet import Fleet
 from protocol.scope import GuestScope
 from protocol.values import NodeId, StoreId
+from simulations.checks.delivery import Deliveries
 from simulations.checks.failures import Failure
 from simulations.checks.losses import judge_storm
 from simulations.checks.optimizations import OptimizationRules
@@ -31,6 +33,7 @@ from simulations.fakes.node import CURRENT, SimNode, Version
 from simulations.fakes.streams import Streams
 from simulations.fakes.uplinks import Uplinks
 from simulations.fakes.watcher import Claims
+from simulations.inspection.convergence import Convergence
 from simulations.inspection.final import Verdict
 from simulations.inspection.invariants import Inspection
 from simulations.workloads.alerts import Alerts
@@ -90,7 +93,9 @@ class World:
         chance = Random(f"{seed}/network")
         links = Links(seed, chance, options.equal_latency_ms)
         network = Network(self.schedule, links, chance, bites)
-        self.env = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
+        self.env = Environment(
+            fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites, Deliveries(self.oracle)
+        )
         self.nodes: dict[NodeId, SimNode] = {}  # the members
         self.guests: dict[NodeId, SimNode] = {}
         self._build()
@@ -111,6 +116,7 @@ class World:
         self.env.streams = Streams(network, Random(f"{seed}/streams"), everybody)
         if options.budgets:
             self.env.streams.uplinks = Uplinks(self.schedule, fleet, self.oracle)
+            self.env.streams.uplinks.is_exact = bool(options.writes)
         users = Broadcast if options.broadcast_bytes else Workers if options.what_if else Clients
         self.clients: Clients | Workers | Broadcast = users(self.env, self.nodes, options, seed)
         self.trainers = Trainers(self.clients) if isinstance(self.clients, Clients) else None
@@ -122,8 +128,11 @@ class World:
         self.operators = Operators(self.env, self.nodes, options, seed)
         self.script = Script(self.env, self.nodes, options.script)
         self.verdict = Verdict(self.env, self.nodes)
-        self.inspection = Inspection(self.env, everybody, options.cells)
+        self.inspection = Inspection(self.env, everybody, options.cells, bool(options.writes))
+        self.convergence = Convergence(self.env, self.nodes)
         self.settled_ms = 0
+        self.quiet_ms: int | None = None  # since when the nodes have agreed and had no work left that they can do
+        self.network_obstacles: list[Reason] = []  # why a what-if run did not get that far
 
     def _build(self) -> None:
         uuids, versions = self._uuids(), self._versions()
@@ -191,7 +200,7 @@ class World:
         for guest in self.guests.values():
             self.schedule.after(0, guest.start)
         if self.options.settled:
-            start_settled(self.nodes)
+            start_settled(self.nodes, with_features=bool(self.options.writes))
             return
         for index, name in enumerate(sorted(self.nodes)):
             self.schedule.after(index * 7, self.nodes[name].start)
@@ -222,7 +231,7 @@ class World:
             self.settle()
         if self.verdict.has_outdated_paths():  # content that has just arrived gets its other paths on the next tick
             self.schedule.run_until(self.schedule.now_ms + 2 * TICK_MS)
-        self.verdict.judge()
+        self.verdict.judge(must_agree=not self.network_obstacles)
         self.writers.judge(self.verdict.living())
         self.jobs.judge(self.verdict.living())
         self.runs.judge(self.verdict.living())
@@ -244,16 +253,21 @@ class World:
         steady: Totals | None = None
         while self.schedule.now_ms < end:
             self.schedule.run_until(self.schedule.now_ms + POLL_MS)
+            self.convergence.poll_uplinks()
             if self.schedule.now_ms <= self.env.network.clogged_until_ms or self._unconverged():
-                steady = None
+                steady = self.quiet_ms = None
             elif steady is None:
                 steady = self._totals()
+                self.quiet_ms = steady.at_ms
             elif self.schedule.now_ms - steady.at_ms >= self._steady_ms():
                 self.settled_ms = steady.at_ms
                 if self._judge_traffic(steady, is_last=self.schedule.now_ms + 2 * LONG_STEADY_MS >= end):
                     return
                 steady = self._totals()
-        self._report_unconverged()
+        if self.options.what_if and steady is None:
+            self.network_obstacles = list(self.convergence.network_obstacles())
+        if not self.network_obstacles:
+            self._report_unconverged()
 
     def _report_unconverged(self) -> None:
         """Report why time ran out. A failed check hides the later ones, so the run goes on if it found only waste."""
@@ -273,7 +287,7 @@ class World:
         """Check the traffic since `before`. Returns False if nodes wrote rows, and it must be measured again."""
         now = self._totals()
         problem = self.inspection.traffic(now.sent_bytes - before.sent_bytes, now.at_ms - before.at_ms)
-        if problem is None or self.verdict.offers_in_vain():
+        if problem is None or self.verdict.offers_in_vain() or self.convergence.obstacles():
             return True
         if now.row_count != before.row_count and not is_last:
             return False
@@ -295,4 +309,4 @@ class World:
         problems = problems or (self.trainers.unconverged() if self.trainers else [])
         problems = problems or (self.cleanups.unconverged(living) if self.cleanups else [])
         problems = problems or self.writers.unconverged(living) or self.jobs.unconverged(living)
-        return problems or self.runs.unconverged(living)
+        return problems or self.runs.unconverged(living) or self.convergence.unconverged()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from protocol.errors import Code, Reason
@@ -83,7 +84,7 @@ def _holders(oracle: Oracle, record: Record) -> list[NodeId]:
     return [next(node for node, its in had if its is store) for store in stores]
 
 
-def at_risk(oracle: Oracle) -> int:
+def at_risk(oracle: Oracle, needed: Callable[[Oracle, Record], int] = Oracle.needed) -> int:
     """Count the surviving artifacts that have fewer remote copies than their policy requires."""
     count = 0
     for promise in oracle.promises.values():
@@ -92,5 +93,5 @@ def at_risk(oracle: Oracle) -> int:
             continue
         own = oracle.stores[record.origin].store
         others = sum(store.holds(record.digest) for store in oracle.distinct_stores() if store.store != own)
-        count += others < oracle.needed(record)
+        count += others < needed(oracle, record)
     return count

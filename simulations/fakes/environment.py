@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from protocol.fleet import Fleet
 from protocol.values import Digest, NodeId, Record
+from simulations.checks.delivery import Deliveries
 from simulations.checks.further_failures import Copies
 from simulations.checks.optimizations import OptimizationRules
 from simulations.checks.oracle import Oracle
@@ -29,6 +30,7 @@ class Environment:
     network: Network
     oracle: Oracle
     bites: dict[str, int]
+    deliveries: Deliveries
     streams: Streams = field(init=False)
     optimizations: OptimizationRules = field(init=False)
     chunks: dict[Digest, Chunks] = field(default_factory=dict)  # the content that has miniature chunks

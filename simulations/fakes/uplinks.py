@@ -51,6 +51,7 @@ class Uplinks:
         self.schedule = schedule
         self.fleet = fleet
         self.oracle = oracle
+        self.is_exact = False  # use the agent's small pieces; larger ones are faster, but overdraw a slow uplink
         self._known: dict[NodeId, Uplink] = {}
         self._sends = 0
 
@@ -60,7 +61,7 @@ class Uplinks:
         flow = Flow(peer, host.provider or "", host.sync_priority, self._sends)
         egress = self._of(sender).egress
         self._of(sender).sends += 1
-        piece_bytes = max(egress.piece_bytes(flow), -(-size_bytes // PIECES))
+        piece_bytes = max(egress.piece_bytes(flow), 0 if self.is_exact else -(-size_bytes // PIECES))
         self._ask(sender, Send(flow, max(1, size_bytes), piece_bytes, then, arguments))
 
     def under_way(self, sender: NodeId) -> int:

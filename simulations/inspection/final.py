@@ -227,7 +227,7 @@ class Verdict:
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether the record fits
         ephemeral: dict[StoreId, bool] = {}
-        taking = [n for n in self.living() if n.blobstore.accepting and not self.env.fleet.host(n.name).excluded]
+        taking = [n for n in self.living() if n.blobstore.accepting and self.env.fleet.receives(n.name, record.kind)]
         taking = [node for node in taking if node.is_recent or not is_composite(record.name)]
         outside = [node for node in taking if not _is_host(record, node.name)]
         if len({node.store.store for node in outside} - {own}) >= self._needed(record):
@@ -288,14 +288,15 @@ class Verdict:
 
     # --- safety at the end of the run ---
 
-    def judge(self) -> None:
+    def judge(self, must_agree: bool = True) -> None:
+        """Check every promise. Nodes need not agree if their network has kept them from converging."""
         if not self.living():
             self.oracle.violation("no node is alive at the end: the run proves nothing")
             return
         for (name, _), promise in sorted(self.oracle.promises.items()):
             self._judge_promise(name, promise)
         for name in sorted(self.oracle.by_name):
-            if not (is_composite(name) or retired_epoch(name)):  # the rules for snapshots cover those
+            if must_agree and not (is_composite(name) or retired_epoch(name)):  # the rules for snapshots cover those
                 self._judge_name(name)
         for node in self.living():
             self._judge_node(node)

@@ -48,6 +48,8 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
     ("indirect probes", lambda r: len(r.members.swim._probes._relays), RELAYS_MAX),
     ("local health", lambda r: r.members.swim.health, state.HEALTH_MAX),
     ("repairs in progress", lambda r: len(r.repair._open), repair.OPEN_MAX),
+)
+WORKLOAD_BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (  # a user's workload may exceed them
     ("pending replications", lambda r: len(r.backlog.open), DEADLINES),
     ("waits", lambda r: r.backlog.waiting(), DEADLINES),
 )
@@ -56,7 +58,8 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
 class Inspection:
     """Checks the nodes in turn and reports violations to the oracle."""
 
-    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], cells: int) -> None:
+    def __init__(self, env: Environment, nodes: dict[NodeId, SimNode], cells: int, has_users_workload: bool) -> None:
+        self._bounds = BOUNDS if has_users_workload else BOUNDS + WORKLOAD_BOUNDS
         self.env = env
         self.nodes = nodes
         self._fingerprints = Fingerprints.of_cluster(env.fleet.cluster)
@@ -109,7 +112,7 @@ class Inspection:
     def _check_bounds(self, node: SimNode) -> None:
         if type(node.core) is not NodeCore:
             return  # the released core has other attribute names
-        for what, count, most in BOUNDS:
+        for what, count, most in self._bounds:
             if count(node.core) > most:
                 self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")
 

@@ -4,12 +4,30 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from protocol.values import State
+from protocol.errors import Code, Reason
+from protocol.values import NodeId, State
+from simulations.checks.delivery import Lag
 from simulations.checks.further_failures import FurtherFailure
 from simulations.checks.losses import Loss, at_risk, durable_losses, losses
+from simulations.checks.retention import copies_kept
+from simulations.fakes.node import SimNode
 from simulations.workloads.broadcast import Broadcast
-from simulations.workloads.workers import Workers
 from simulations.world import World
+
+
+@dataclass(frozen=True, slots=True)
+class HostUsage:
+    """One host's totals over the whole run. `Meter` describes them."""
+
+    host: NodeId
+    role: str
+    sent_bytes: int
+    received_bytes: int
+    control_bytes: int
+    messages: int
+    commits: int
+    disk_bytes: int
+    peak_disk_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +61,17 @@ class Report:
     refused: int = 0
     steps: int = 0
     figures: tuple[tuple[str, float], ...] = ()  # the measurements of a broadcast
+    converged: bool = True
+    converged_seconds: float | None = None  # after the workload and the faults ended
+    obstacles: tuple[Reason, ...] = ()  # why it did not converge
+    is_overdue: bool = False  # the case requires convergence, and it came too late or not at all
+    simulated_seconds: float = 0.0
+    lags: tuple[Lag, ...] = ()
+    hosts: tuple[HostUsage, ...] = ()
 
     @property
     def passed(self) -> bool:
-        return not self.lost and not self.violations
+        return not (self.lost or self.violations or self.is_overdue)
 
 
 def report(world: World, scenario: str, command: str) -> Report:
@@ -55,6 +80,9 @@ def report(world: World, scenario: str, command: str) -> Report:
     held = sum(store.digests() for store in world.oracle.distinct_stores())
     settled = max(0, world.settled_ms - max(world.clients.last_ms, 0))
     what_if_losses = losses(world.oracle) if world.options.what_if else ()
+    obstacles = _obstacles(world)
+    took_ms = None if obstacles or world.quiet_ms is None else world.quiet_ms - world.options.busy_ms
+    limit_ms = world.options.converge_within_ms
     return Report(
         scenario=scenario,
         seed=world.seed,
@@ -73,9 +101,40 @@ def report(world: World, scenario: str, command: str) -> Report:
         losses=durable_losses(world.oracle) if world.options.storm else what_if_losses,
         perils=world.env.left.further_failures() if world.env.left is not None else (),
         at_risk=at_risk(world.oracle),
-        refused=world.clients.deliveries.refused.total() if isinstance(world.clients, Workers) else 0,
+        refused=world.env.deliveries.refused.total(),
         steps=world.schedule.steps,
         figures=tuple(world.clients.figures().items()) if isinstance(world.clients, Broadcast) else (),
+        converged=took_ms is not None,
+        converged_seconds=None if took_ms is None else took_ms / 1000,
+        obstacles=obstacles,
+        is_overdue=limit_ms is not None and (took_ms is None or took_ms > limit_ms),
+        simulated_seconds=seconds,
+        lags=world.env.deliveries.lags() if world.options.what_if else (),
+        hosts=tuple(map(_usage, world.nodes.values())),
+    )
+
+
+def _obstacles(world: World) -> tuple[Reason, ...]:
+    if world.options.what_if:
+        return (*world.network_obstacles, *world.convergence.obstacles())
+    if lacking := at_risk(world.oracle, copies_kept):
+        return (Reason(Code.UNDER_REPLICATED, f"the surviving hosts have too few copies of {lacking} artifacts"),)
+    return ()
+
+
+def _usage(node: SimNode) -> HostUsage:
+    meter = node.meter
+    disk_bytes = node.store.used_bytes()
+    return HostUsage(
+        host=node.name,
+        role=node.env.fleet.host(node.name).role,
+        sent_bytes=meter.sent_bytes,
+        received_bytes=meter.received_bytes,
+        control_bytes=meter.control_bytes,
+        messages=meter.messages.total(),
+        commits=meter.commits,
+        disk_bytes=disk_bytes,
+        peak_disk_bytes=max(disk_bytes, meter.peak_disk_bytes),
     )
 
 

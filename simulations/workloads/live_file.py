@@ -74,7 +74,7 @@ class LiveFile:
             except MissingPartsError as missing:
                 self._lost = {*self._lost, *missing.digests}
             except RefusedError:
-                self.node.count_hit("snapshot_refused")
+                self.file.is_refused = True
             if began_ms >= prune_due_ms:
                 prune_due_ms = began_ms + prune_ms + self.random.randint(-PRUNE_JITTER_MS, PRUNE_JITTER_MS)
                 prune_ms = min(PRUNE_MS, 2 * prune_ms)
@@ -114,6 +114,7 @@ class LiveFile:
         self._segments = kept
         self._saved_bytes = size
         self._lost = ()
+        self.file.is_refused = False
 
     def _meta(self, size: int) -> Meta:
         now_ms = self.node.clock_ms()

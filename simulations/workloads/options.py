@@ -25,6 +25,7 @@ class Options:
     nodes: int
     busy_ms: int = 30_000  # the safety phase, with workload and faults
     heal_ms_max: int = 400_000  # the liveness phase: the cluster must converge within this time
+    converge_within_ms: int | None = None  # the run fails if it takes longer, whatever the cause
     operations: int = 40  # user operations, spread over the safety phase
     commands: int = 0  # operator commands, spread over the safety phase (see operators.py)
     replica_moves: int = 0  # changes of the games' `replicas` directory, spread likewise

@@ -9,10 +9,11 @@ from __future__ import annotations
 from random import Random
 
 from protocol.clock import COUNTER_BITS
+from protocol.gossip.capabilities import FEATURES, declared
 from protocol.gossip.members import draw_instance
 from protocol.swim.claims import Standing, first_incarnation
 from protocol.swim.view import Base, Belief
-from protocol.values import Batch, Member, NodeId, Rows
+from protocol.values import NO_DIGEST, Batch, Member, NodeId, Record, Rows
 from simulations.engine.disks import EPOCH_MS
 from simulations.engine.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
@@ -20,11 +21,13 @@ from simulations.fakes.node import SimNode
 BEFORE_MS = 3_600_000  # the age of the member rows
 
 
-def start_settled(nodes: dict[NodeId, SimNode]) -> None:
+def start_settled(nodes: dict[NodeId, SimNode], with_features: bool = False) -> None:
+    """Start all nodes. `with_features` also gives them the records in which their peers declare what they support."""
     everybody = list(nodes.values())
     env = everybody[0].env
     known = MemoryCatalog(env.fleet.cluster, "", len(everybody[0].disk.catalog.sketch()))
-    known.apply([Batch(Rows(members=tuple(_row(node) for node in everybody)))])
+    features = tuple(map(_features, nodes)) if with_features else ()
+    known.apply([Batch(Rows(features, members=tuple(_row(node) for node in everybody)))])
     for node in everybody:
         node.disk.catalog.adopt(known)
     base = Base.build({node.name: _entry(node) for node in everybody})
@@ -40,6 +43,13 @@ def _entry(node: SimNode) -> Belief:
     """Draw the random seed of a node's first process in advance, and return the SWIM state that it will have."""
     node.seed = node.random.getrandbits(32) | 1
     return Belief(Standing.ALIVE, first_incarnation(1), draw_instance(Random(node.seed)))
+
+
+def _features(node: NodeId) -> Record:
+    event = declared(node, FEATURES)
+    return Record(
+        event.name, (EPOCH_MS - 2 * BEFORE_MS) << COUNTER_BITS, node, NO_DIGEST, NO_DIGEST, 0, meta=event.meta
+    )
 
 
 def _row(node: SimNode) -> Member:

@@ -15,7 +15,7 @@ from protocol.events import Put
 from protocol.fleet import MIB, Kind
 from protocol.names import name_of
 from protocol.values import Digest, NodeId
-from simulations.checks.delivery import Deliveries, FileState, WrittenFile
+from simulations.checks.delivery import FileState, WrittenFile
 from simulations.checks.oracle import Request
 from simulations.engine.rng import between
 from simulations.fakes.environment import Environment
@@ -43,7 +43,7 @@ class Workers:
         self.options = options
         self.seed = seed
         self.last_ms = 0
-        self.deliveries = Deliveries(env.oracle)
+        self.deliveries = env.deliveries
         self._live_files: Counter[NodeId] = Counter()
 
     def schedule(self) -> None:

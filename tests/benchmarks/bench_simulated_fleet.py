@@ -22,7 +22,6 @@ from protocol.fleet import DEFAULT_KINDS, MIB, Bandwidth, Fleet, Host, Routing
 from simulations.checks.delivery import Lag
 from simulations.workloads.options import Options, with_writes
 from simulations.workloads.script import Write
-from simulations.workloads.workers import Workers
 from simulations.world import World, gc_disabled
 
 GAME_BYTES = 20_000
@@ -81,14 +80,13 @@ def measure(
     last_ms = first_ms + seconds * 1000
     options = Options(len(fleet.hosts), last_ms, what_if=True, first_write_ms=first_ms, equal_latency_ms=latency_ms)
     world = World(with_writes(options, (write,)), fleet, seed)
-    assert isinstance(world.clients, Workers)
     world.start()
     world.clients.schedule()
     quiet = counts_at(world, first_ms - IDLE_MS)
     before = counts_at(world, first_ms)
     after = counts_at(world, last_ms + tail * 1000)
 
-    lags = world.clients.deliveries.lags()
+    lags = world.env.deliveries.lags()
     games = lags[0].arrived + lags[0].missing
     idle_periods = (seconds + tail) * 1000 / IDLE_MS
     per_game: dict[str, dict[str, float]] = defaultdict(dict)

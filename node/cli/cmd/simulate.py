@@ -26,7 +26,8 @@ MEASURES = (
     "scenario", "seed", "nodes", "coverage", "hops", "seconds_to_full", "copies_per_node", "bytes_per_node_per_second",
     "accepted", "refused", "at_risk", "lost", "violations", "trace_hash", "reproduce",
 )  # fmt: skip
-FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figures")
+CONVERGENCE = ("converged", "converged_seconds", "obstacles", "simulated_seconds", "lags", "hosts")
+FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figures", *CONVERGENCE)
 WHAT_IF = "rehearsal"
 Texts = tuple[str, ...]
 SIMULATED = "simulated seconds"
@@ -34,7 +35,12 @@ EXPLAIN_SECONDS = 60.0
 
 
 # JSON: SimulationResult
-@command("spore simulate spot-storm --nodes 20", "spore simulate --hosts hosts.yaml --kill 'gpu-*:30'", wide=True)
+@command(
+    "spore simulate spot-storm --nodes 20",
+    "spore simulate --hosts hosts.yaml --kill 'gpu-*:30'",
+    "spore simulate --hosts hosts.yaml --write 'gpu-*:game:20kB:5s'",
+    wide=True,
+)
 @click.argument("scenario", required=False)
 @click.option("--nodes", metavar="N", type=click.IntRange(min=1), help="Number of nodes (default: from the seed).")
 @click.option("--seed", metavar="S", type=int, default=1, help="The random seed of the run (default: 1).")
@@ -44,6 +50,9 @@ EXPLAIN_SECONDS = 60.0
     "--partition", metavar="A|B[:FROM-TO]", multiple=True, help="Cut the network between A and B (default: 10-40 s)."
 )
 @click.option("--fill", metavar="NODE", multiple=True, help="Fill the disk of this node (or glob).")
+@click.option("--write", metavar="WORKLOAD", multiple=True, help="Who writes what: HOSTS:KIND:SIZE:EVERY[:FORM].")
+@click.option("--disk", metavar="SIZE", help="The size of each disk (default: the scenario's, usually 40GiB).")
+@click.option("--converge-within", metavar="S", type=SECONDS, help="Fail unless the cluster converges in this time.")
 @click.option("--faults", metavar="LIST", help="Inject only these comma-separated faults, or none.")
 @click.option("--operations", metavar="N", type=click.IntRange(min=1), help="Workload size (default: the scenario's).")
 @click.option("--seconds", metavar="S", type=click.IntRange(min=1), help="Duration of the workload and faults.")
@@ -63,6 +72,9 @@ def simulate(
     kill: Texts,
     partition: Texts,
     fill: Texts,
+    write: Texts,
+    disk: str | None,
+    converge_within: float | None,
     faults: str | None,
     operations: int | None,
     seconds: int | None,
@@ -73,19 +85,22 @@ def simulate(
     """Simulate failures of a cluster in virtual time.
 
     Runs the real node state machine on simulated disks and networks. Exits 1 if data was lost or an invariant was
-    violated. --kill, --partition and --fill select the scenario `rehearsal`.
+    violated. --write, --kill, --partition and --fill select the scenario `rehearsal`. They name hosts by a glob,
+    role=NAME or provider=NAME. The FORM of --write is files, versions, database or log.
 
     Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet, deletes,
     rolling-restart, flaky-wan, swarm, checkpoints, cleanups, weights, half-upgraded, safety, streams,
     streams-half-upgraded, shards, runs, runs-home, runs-bucket, alerts, broadcast, `rehearsal`.
     """
+    from node.cli.workload import read_disk, read_write
     from simulations import Case, Request
 
     texts = (("kill", kill), ("partition", partition), ("fill", fill))
     requests = tuple(Request(option, text) for option, given in texts for text in given)
-    _check_usage(scenario, nodes, hosts, requests)
+    what_if = [option for option, given in (*texts, ("write", write)) if given]
+    _check_usage(scenario, nodes, hosts, what_if, operations)
     case = Case(
-        scenario or (WHAT_IF if requests else "first-light"),
+        scenario or (WHAT_IF if what_if else "first-light"),
         seed,
         nodes,
         _fleet(hosts) if hosts is not None else None,
@@ -94,7 +109,16 @@ def simulate(
         operations,
         None if faults is None else tuple(name for name in faults.split(",") if name not in ("", "none")),
         requests,
+        converge_within_ms=None if converge_within is None else round(converge_within * 1000),
     )
+    try:
+        case = replace(case, writes=tuple(map(read_write, write)), disk_bytes=None if disk is None else read_disk(disk))
+    except ValueError as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    return _simulate(case, remedies, plot, as_json)
+
+
+def _simulate(case: Case, remedies: float, plot: Path | None, as_json: bool) -> int:
     line = ProgressLine("simulate", logged_seconds=0 if as_json else LOGGED_SECONDS)
     watched = replace(case, watch=lambda at, busy: line.show(_position(at, busy)))
     try:
@@ -121,13 +145,17 @@ def _position(at_seconds: float, busy_seconds: float) -> Position:
     return Position(at_seconds, unit=SIMULATED, why="waiting for the cluster to converge")
 
 
-def _check_usage(scenario: str | None, nodes: int | None, hosts: Path | None, requests: tuple[Any, ...]) -> None:
+def _check_usage(
+    scenario: str | None, nodes: int | None, hosts: Path | None, what_if: list[str], operations: int | None
+) -> None:
+    if "write" in what_if and operations is not None:
+        raise CommandError("--write and --seconds determine the size of the workload; omit --operations", EXIT_USAGE)
     if hosts is not None and nodes is not None:
         raise CommandError("--hosts determines the number of nodes; omit --nodes", EXIT_USAGE)
-    if requests and hosts is None:
-        raise CommandError(f"--{requests[0].option} refers to nodes in a hosts file; pass --hosts FILE", EXIT_USAGE)
-    if requests and scenario not in (None, WHAT_IF):
-        raise CommandError(f"--{requests[0].option} needs the scenario {WHAT_IF}; omit {scenario!r}", EXIT_USAGE)
+    if what_if and hosts is None:
+        raise CommandError(f"--{what_if[0]} refers to nodes in a hosts file; pass --hosts FILE", EXIT_USAGE)
+    if what_if and scenario not in (None, WHAT_IF):
+        raise CommandError(f"--{what_if[0]} needs the scenario {WHAT_IF}; omit {scenario!r}", EXIT_USAGE)
 
 
 def _run(case: Case, plot: Path | None) -> Report:
@@ -193,6 +221,7 @@ def _facts(report: Report) -> dict[str, Any]:
     """Return the fields of the `--json` output that are known after the first simulation run."""
     facts = asdict(report) | {"violations": list(report.violations), "passed": report.passed}
     facts["figures"] = dict(report.figures)
+    facts["obstacles"] = [{"why": why} for why in report.obstacles]
     facts["losses"] = [asdict(loss) for loss in report.losses]
     facts["perils"] = [asdict(further_failure) for further_failure in report.perils]
     return facts
@@ -214,10 +243,18 @@ def _fleet(hosts: Path) -> Fleet:
 def _verdict(facts: dict[str, Any]) -> str:
     accepted = counted(facts["accepted"], "accepted artifact")
     if facts["passed"]:
-        return f"PASSED: of {accepted} none was lost"
+        return f"PASSED: of {accepted} none was lost{'' if facts['converged'] else ', but ' + _convergence(facts)}"
     if facts["violations"]:
         return f"FAILED: {counted(len(facts['violations']), 'invariant violation')}"
-    return f"FAILED: of {accepted} {facts['lost']} would have been lost"
+    if facts["lost"]:
+        return f"FAILED: of {accepted} {facts['lost']} would have been lost"
+    return f"FAILED: {_convergence(facts)}, so it misses --converge-within"
+
+
+def _convergence(facts: dict[str, Any]) -> str:
+    if facts["converged"]:
+        return f"the cluster converged {facts['converged_seconds']:.0f} s after the workload ended"
+    return "the cluster did not converge"
 
 
 def _print_report(facts: dict[str, Any]) -> None:
@@ -232,6 +269,13 @@ def _print_report(facts: dict[str, Any]) -> None:
     print_table(["measure", "value"], [(name.replace("_", " "), value) for name, value in measured])
     for violation in facts["violations"]:
         print(f"violation: {plain(violation)}")
+    if facts["scenario"] == WHAT_IF:
+        _print_hosts(facts)
+        _print_lags(facts)
+    print(f"\n{_convergence(facts).capitalize()}.")
+    for obstacle in facts["obstacles"][:LISTED_MAX]:
+        print(f"obstacle: {plain(obstacle['why'])}")
+    _print_rest(facts["obstacles"])
     _print_losses(facts)
     _print_further_failures(facts)
     sys.stdout.flush()  # the reruns that follow can take a while
@@ -262,8 +306,33 @@ def _print_losses(facts: dict[str, Any]) -> None:
         right=["size", "accepted at"],
         spare=["accepted at", "size"],
     )
-    if len(facts["losses"]) > LISTED_MAX:
-        print(f"… and {len(facts['losses']) - LISTED_MAX} more; --json lists all")
+    _print_rest(facts["losses"])
+
+
+def _print_rest(listed: list[Any]) -> None:
+    if len(listed) > LISTED_MAX:
+        print(f"… and {len(listed) - LISTED_MAX} more; --json lists all")
+
+
+def _print_hosts(facts: dict[str, Any]) -> None:
+    columns = ["sent", "received", "control", "disk", "peak disk"]
+    rows = []
+    for host in facts["hosts"]:
+        sizes = (in_bytes(host[f"{column.replace(' ', '_')}_bytes"]) for column in columns)
+        rows.append((host["host"], host["role"], *sizes))
+    print()
+    print_table(["host", "role", *columns], rows, right=columns, spare=["role"])
+
+
+def _print_lags(facts: dict[str, Any]) -> None:
+    columns = ["median lag", "longest", "arrived", "missing"]
+    rows = []
+    for lag in facts["lags"]:
+        times = (in_time(lag[name]) if lag["arrived"] else "-" for name in ("median_seconds", "max_seconds"))
+        until = f"on {lag['role']}" if lag["role"] else "durable"
+        rows.append((lag["kind"], until, *times, lag["arrived"], lag["missing"]))
+    print()
+    print_table(["kind", "until", *columns], rows, right=columns)
 
 
 def _print_further_failures(facts: dict[str, Any]) -> None:

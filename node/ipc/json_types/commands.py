@@ -286,6 +286,37 @@ class SimulatedRemedy(TypedDict):
     lost: int
 
 
+class SimulatedObstacle(TypedDict):
+    """A cause of missing convergence in the hosts file, the workload or the faults."""
+
+    why: str
+
+
+class SimulatedLag(TypedDict):
+    """The time from the writes of a kind until the surviving hosts of a role had them."""
+
+    kind: str
+    role: str | None  # null: the time until they were durable
+    arrived: int  # each write counts once for each host
+    missing: int
+    median_seconds: float | None  # of those that arrived
+    max_seconds: float | None
+
+
+class SimulatedHost(TypedDict):
+    """One host's totals over `simulated_seconds`."""
+
+    host: str
+    role: str
+    sent_bytes: int  # the content of artifacts
+    received_bytes: int
+    control_bytes: int  # the size of the `messages` that it sent
+    messages: int
+    commits: int  # group commits
+    disk_bytes: int  # in its root at the end, or when it was destroyed
+    peak_disk_bytes: int
+
+
 class SimulationTrace(TypedDict):
     reproduce: str  # the command that repeats the run
     trace_hash: str
@@ -313,3 +344,9 @@ class SimulationResult(SimulationTrace):
     # For `broadcast`: `makespan_seconds`, `bound_seconds`, `times_bound`, `wire` (bytes sent per byte received) and
     # `source_sent` (in multiples of the artifact's size).
     figures: dict[str, float]
+    converged: bool  # the surviving hosts agree, and have the copies that the hosts file asks for
+    converged_seconds: float | None  # from the end of the workload and the faults
+    obstacles: list[SimulatedObstacle]
+    simulated_seconds: float
+    lags: list[SimulatedLag]  # only in `rehearsal`
+    hosts: list[SimulatedHost]

@@ -261,6 +261,7 @@ def test_simulate_prints_the_stable_fields() -> None:
         *("scenario", "seed", "nodes", "coverage", "hops", "seconds_to_full", "copies_per_node"),
         *("bytes_per_node_per_second", "accepted", "refused", "at_risk", "lost", "violations"),
         *("trace_hash", "reproduce", "passed", "losses", "perils", "remedies", "shrunk", "figures"),
+        *("converged", "converged_seconds", "obstacles", "simulated_seconds", "lags", "hosts"),
     ]
     assert (facts["scenario"], facts["seed"], facts["nodes"]) == ("convergence", 7, 3)
 

@@ -1,0 +1,33 @@
+"""The manual's convergence tests run as printed, and fail for a fleet that cannot converge."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.docs.pages import read
+from tests.support.paths import ROOT
+
+HOSTS = (ROOT / "distributed_hosts.yaml").read_text()
+
+
+def run_example(folder: Path, hosts: str, *options: str) -> str:
+    (example,) = re.findall(r"```python\n(.*?)```", read("reference/simulation.md"), re.DOTALL)
+    (folder / "test_convergence.py").write_text(example)
+    (folder / "distributed_hosts.yaml").write_text(hosts)
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", *options]
+    return subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False).stdout
+
+
+def test_the_example_fleet_passes(tmp_path: Path) -> None:
+    output = run_example(tmp_path, HOSTS)
+    assert " 2 passed" in output, output
+
+
+def test_a_fleet_that_needs_the_lost_provider_fails_with_the_reason(tmp_path: Path) -> None:
+    output = run_example(tmp_path, HOSTS.replace("min_copies: 2", "min_copies: 6"), "-k", "loss_of")
+    assert " 1 failed" in output, output
+    assert "hetzner-sp-1 was destroyed" in output
