@@ -1,6 +1,6 @@
 """Checks on the disks that a what-if run's files have their copies and have reached every host that wants them.
 
-A shortfall that follows from the hosts file, the workload or the faults is an *obstacle*, and the user is told its
+A shortfall that follows from the hosts file, the workload or the faults is an *obstacle*, and the report names its
 cause. Any other shortfall must end in time, or it is a violation.
 """
 

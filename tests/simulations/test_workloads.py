@@ -83,7 +83,7 @@ def test_a_database_is_compacted_and_pruned(tmp_path: Path) -> None:
         ("--kill t1:4", {name: {"address": None} for name in ("p", "t2", "t3")}, "peer_unreachable", "`address`"),
     ],
 )
-def test_a_fleet_that_cannot_converge_is_told_why(
+def test_the_report_explains_why_a_fleet_cannot_converge(
     tmp_path: Path, line: str, settings: dict[str, Any], code: str, says: str
 ) -> None:
     report = report_of(tmp_path, f"{GAMES} {line} --converge-within 2m", **settings)
