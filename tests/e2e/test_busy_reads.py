@@ -21,6 +21,6 @@ def test_get_and_wait_see_every_game_that_the_player_has_confirmed(tmp_path):
                     assert fleet.ask("other0", "wait", name=NAME, copies=0, timeout_seconds=60.0)["durable"]
                     listed = fleet.ask("other0", "versions", name=NAME)
                     assert confirmed["digest"] in {row["digest"] for row in listed}
-            fleet.spore("other0", "get", NAME, str(tmp_path / DATABASE))
+            fleet.spore("other0", "get", NAME, "-o", str(tmp_path / DATABASE))
         with closing(sqlite3.connect(tmp_path / DATABASE)) as database:
             assert database.execute("SELECT count(*) FROM games").fetchone() == (12,)

@@ -135,6 +135,8 @@ def test_every_node_stops_counting_a_lost_copy_at_once():
 
 def test_every_node_has_a_dead_writers_last_game_when_repair_starts():
     fleet = BusyFleet()
+    fleet.confirm("trainer0", "model/models/best.pth")  # every node begins a new batch
+    fleet.run(4_000)
     game = fleet.confirm("player0", GAME)
     fleet.nodes["player0"].vanish()
     fleet.until(lambda: not fleet.nodes["other0"].core.members.is_alive("player0"))
