@@ -138,7 +138,7 @@ def test_every_node_has_a_dead_writers_last_game_when_repair_starts():
     fleet.confirm("trainer0", "model/models/best.pth")  # every node begins a new batch
     fleet.run(4_000)
     game = fleet.confirm("player0", GAME)
-    fleet.nodes["player0"].vanish()
+    fleet.nodes["player0"].crash(power=False)
     fleet.until(lambda: not fleet.nodes["other0"].core.members.is_alive("player0"))
     fleet.run(100)
     assert fleet.sees_durable("other0", game)
