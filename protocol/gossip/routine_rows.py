@@ -33,8 +33,8 @@ class RoutineRows:
         self._is_kept: BoundedCache[Digest, bool] = BoundedCache()
 
     def are_routine(self, rows: Rows) -> bool:
-        """Whether all of these rows are routine."""
-        if rows.members or not all(self._is_recent(record.hlc) and self.covers(record) for record in rows.records):
+        """Whether all of these records and holdings are routine."""
+        if not all(self._is_recent(record.hlc) and self.covers(record) for record in rows.records):
             return False
         self.note_new(rows.records)
         return all(map(self._is_routine_holding, rows.holdings))

@@ -92,8 +92,9 @@ class Rumors:
 
     def _is_batched(self, rows: Rows, routine: bool = False) -> bool:
         """Whether rows go into a batch. `routine` is the sender's judgement, from records that we may not have."""
-        is_small_fleet = len(self.members.alive) <= DIRECT_MAX
-        return not is_small_fleet and (routine or self.routine.are_routine(rows)) and self.interest.may_batch()
+        if rows.members or len(self.members.alive) <= DIRECT_MAX:
+            return False
+        return (routine or self.routine.are_routine(rows)) and self.interest.may_batch()
 
     def flush(self) -> None:
         """Send all rows of this event together, so that a commit of a thousand puts is one message."""
