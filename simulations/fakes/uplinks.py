@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from protocol.fleet import Fleet
-from protocol.links.egress import Budgets, Egress, Flow, budgets_of
+from protocol.links.egress import RATE_BYTES_PER_SECOND_MIN, Budgets, Egress, Flow, budgets_of
 from protocol.values import NodeId
 from simulations.checks.oracle import Oracle
 from simulations.engine.schedule import Schedule
@@ -109,7 +109,7 @@ class Uplinks:
 
     def _account(self, sender: NodeId, uplink: Uplink, piece_bytes: int) -> None:
         now_ms = self.schedule.now_ms
-        allowed = (uplink.egress.budgets.node or 0) * WINDOW_MS / 1000 * EXCESS
+        allowed = max(uplink.egress.budgets.node or 0, RATE_BYTES_PER_SECOND_MIN) * WINDOW_MS / 1000 * EXCESS
         while uplink.window and uplink.window[0][0] <= now_ms - WINDOW_MS:
             uplink.window_bytes -= uplink.window.popleft()[1]
         if uplink.window_bytes > allowed:
