@@ -105,6 +105,7 @@ class World:
             options.trainers,
             options.directories,
             options.databases,
+            options.players,
             options.jobs,
             options.attempts,
             options.alerts,

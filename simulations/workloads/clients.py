@@ -11,7 +11,7 @@ from hashlib import blake2b
 from random import Random
 
 from protocol.composites import retired_epoch
-from protocol.events import Await, Flush, Put, Remove
+from protocol.events import Await, Flush, Put, Refresh, Remove
 from protocol.fleet import MIB, is_reserved
 from protocol.names import is_composite
 from protocol.values import ROTATED_MARK, Digest, NodeId, Record, State
@@ -25,6 +25,7 @@ from simulations.workloads.options import Options
 
 NAMES = 12  # few, so that names get several versions from several nodes
 COPY_BYTES_MAX = 64 * MIB
+GAME_BYTES_MAX = 100_000  # most games are inline in the WAL, and some are not
 WAIT_MS_MAX = 30_000
 PATHS = ("models/{}.pth", "training/{}.npz", "checkpoints/{}")
 KINDS = ("model", "npz", "checkpoint")
@@ -52,6 +53,8 @@ class Clients:
     def schedule(self) -> None:
         for _ in range(self.options.operations):
             self.env.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
+        for number in range(self.options.games):
+            self.env.schedule.after(self.random.randint(500, self.options.busy_ms), self._play, number)
         if self.options.checkpoint_bytes:
             self._fill_fleet()
 
@@ -181,6 +184,21 @@ class Clients:
         if self.may_destroy(node, path):
             digest, size = self._content()
             node.watcher.user_writes(path, digest, size)
+
+    def _play(self, number: int) -> None:
+        """Store a game in a file of its own, or as a new version of a small database."""
+        node = self._node()
+        if node is None:
+            return
+        digest, _ = self._content()
+        size = self.random.randint(1, GAME_BYTES_MAX)
+        if number % 2:
+            node.watcher.user_writes(f"games/{number}.jsonl", digest, size)
+        else:
+            self._put_bytes(node, f"game/{node.name}/games/g0.db", digest, size)
+        if number == 0 and node.up:  # only one read, because each suspends batching for a while
+            request = Request(node.name, "refresh", "", None, 0, self.env.schedule.now_ms + WAIT_MS_MAX)
+            node.handle(Refresh(self.env.oracle.ask(request)))
 
     # --- training runs ---
 

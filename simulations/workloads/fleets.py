@@ -24,6 +24,8 @@ class Shape:
     priorities: bool = False  # use all four priorities, and low rate limits towards some hosts
     uplinks: tuple[int, ...] = ()  # choices for each host's limit in MB/s; empty means the provider's default
     expire_seconds: int = 0  # `expire_after` of checkpoints; 0: they never expire
+    self_play: bool = False  # trainers want the games, which are also written as files
+    gossip_seconds: float = ROUTING.gossip_interval_seconds
     default_copies: bool = False  # the hosts file does not state `min_copies`, so a fleet of two needs one copy
 
 
@@ -65,13 +67,17 @@ def storage_and_gpus(nodes: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, 
 
 
 def _kinds(shape: Shape) -> tuple[Kind, ...]:
+    if shape.self_play:
+        game, *others = DEFAULT_KINDS
+        files = Kind("gamelog", paths=("games/*.jsonl",), namespace="node", roles=("training",))
+        return (replace(game, roles=("training",)), files, *others)
     seconds = shape.expire_seconds or None
     return tuple(replace(k, expire_after_seconds=seconds) if k.name == "checkpoint" else k for k in DEFAULT_KINDS)
 
 
 def _routing(shape: Shape) -> Routing:
     if not shape.priorities:
-        return replace(ROUTING)
+        return replace(ROUTING, gossip_interval_seconds=shape.gossip_seconds)
     narrow = (("vultr", Bandwidth.megabytes(4)),)
     return replace(ROUTING, provider_limits=narrow, peer_limits=(("*-01", Bandwidth.megabytes(2)),))
 

@@ -38,6 +38,8 @@ class Options:
     savers: int = 0  # programs that repeatedly save weights, slowly
     directories: int = 0  # watched directories (see stream_writers.py)
     databases: int = 0  # live databases that are replicated as streams
+    players: int = 0  # nodes with a live database under their own name
+    games: int = 0  # small files and versions of the kinds with `namespace: node`
     jobs: int = 0  # training runs on several hosts (see jobs.py)
     attempts: int = 0  # of `spore run` under one name (see runs.py)
     alerts: bool = False  # one incident must reach a webhook (see alerts.py)
@@ -328,6 +330,24 @@ def streams(random: Random, nodes: int | None) -> Options:
     )
     variant = random.choice((_with_partition, _with_partition, _with_absence, None, None))
     return variant(options) if variant and options.nodes > 2 else options
+
+
+def self_play(random: Random, nodes: int | None) -> Options:
+    """So many games that the nodes batch their rows, under the faults of `swarm` or `safety` or a long partition."""
+    options = random.choice((swarm, safety))(random, nodes or random.randint(4, 9))
+    options = replace(
+        options,
+        players=random.randint(1, 2),
+        games=random.randint(20, 50),
+        operations=15,
+        deletes=20,
+        large_share=min(options.large_share, 0.15),
+        savers=0,
+        checkpoint_bytes=0,
+        capacity_bytes=max(options.capacity_bytes, 2 * GIB),
+        shape=replace(options.shape, self_play=True, expire_seconds=0, gossip_seconds=random.choice((5.0, 30.0))),
+    )
+    return _with_partition(options) if random.random() < 0.2 else options
 
 
 def streams_half_upgraded(random: Random, nodes: int | None) -> Options:

@@ -67,6 +67,9 @@ class StreamWriters:
         self._expiry_ms = options.shape.expire_seconds * 1_000 if options.databases else 0
         kind = "checkpoint" if self._expiry_ms else "file"
         self._sources |= {f"{kind}/games{n}.db": Database for n in range(options.databases)}
+        players = self.random.sample(sorted(nodes), options.players)
+        self._players = {f"game/{name}/games/play.db": nodes[name] for name in players}  # these streams never move
+        self._sources |= dict.fromkeys(self._players, Database)
         self._written_ms: dict[str, int] = {}  # when each epoch last got a snapshot
         env.heads = self.heads
 
@@ -99,6 +102,7 @@ class StreamWriters:
         """Continue a stream on another node. The old writer is stopped first, or else it goes on as a second one."""
         jobs = [job for job in self.jobs if job.stream == stream and not job.closed]
         free = [node for node in self._ready() if all(job.node is not node for job in jobs)]
+        free = [node for node in free if self._players.get(stream, node) is node]
         for job in jobs[:-1] if self.random.random() < 0.5 else jobs:
             job.closing = bool(free) or job.closing
         if free:

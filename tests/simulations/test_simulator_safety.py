@@ -44,7 +44,7 @@ def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> Non
     elsewhere.add(ReplicaFoldersKnown)  # see test_simulator_replicas.py
     elsewhere.add(RowsContained)  # simulated content has no rows, so real agents cover renamed databases
     absent = set(get_args(Event)) - elsewhere - {event for world in worlds for event in world.env.events}
-    for seed, scenario in product(SEEDS, ("streams", "cleanups")):
+    for seed, scenario in product(SEEDS, ("streams", "cleanups", "self-play")):
         if absent:
             world = build(scenario, None, seed)
             world.run()
