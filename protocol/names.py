@@ -211,6 +211,11 @@ def name_apart(name: str, label: str) -> str:
     return f"{folder}{slash}{last}{suffix}"
 
 
+def is_kept_stream(name: str) -> bool:
+    """Whether a part or an index belongs to the kept copy of a database that was reset or replaced."""
+    return is_composite(name) and _KEPT_STREAM.fullmatch(called(name)) is not None
+
+
 def plain_name(name: str, conflict_of: str) -> str:
     """Return the name from which a record's path is derived. A kept copy `x.db~LABEL` has the file `x~LABEL.db`."""
     if is_folder(name):

@@ -19,6 +19,7 @@ from protocol.clock import stamp_ms
 from protocol.composites import retired_epoch, retirement_of
 from protocol.context import Context
 from protocol.gossip.members import Membership
+from protocol.names import is_kept_stream
 from protocol.values import DELETED_BYTES, Digest, Hlc, Holding, Record, Rows, State, text_in
 
 RECENT_MS = 30_000  # an older row was missed, and the rules already expect every node to know its holders
@@ -57,7 +58,7 @@ class RoutineRows:
             return False
         retired = retired_epoch(record.name)
         if retired is None:
-            return self.covers_name(record.name)
+            return self.covers_name(record.name) and not is_kept_stream(record.name)
         retirement = retirement_of(record)
         is_writers_pruning = retirement is not None and retirement.through is None and bool(retirement.kept)
         return is_writers_pruning and self.covers_name(retired[0])
