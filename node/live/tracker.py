@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from node.ingest.log_source import LogSource
 from node.ingest.pages import Outcome, PageReader
@@ -56,6 +57,7 @@ REWRITTEN_SHARE = 0.25  # of a file; a reset that refills less of it counts as a
 QUERY_TRIES = 3  # a query of the live file fails if it overlaps a checkpoint
 QUERY_AGAIN_SECONDS = 0.05
 
+T = TypeVar("T")
 CopyMethod = Callable[[Path, Path, Path], SnapshotFacts]  # takes the source, a scratch file and the destination
 
 
@@ -320,30 +322,32 @@ class Tracker:
         The result is UNKNOWN while the database cannot be queried. Otherwise, a version without a sample is continued.
         The caller must therefore rule out a version of an older release, which has rows but no sample.
 
-        The query reads the main file as if it were immutable, which takes no lock and ignores the WAL. It can therefore
-        fail during a checkpoint, and is then repeated. The follower deletes a whole version only after CONTINUED.
+        The follower deletes a whole version only after CONTINUED.
         """
         rows = noted_sample(version)
-        if not self._can_be_queried():
+        has_rows = self._query(lambda: rows is None or continues(self._path, rows, stop=self._services.stop))
+        if has_rows is None:
             return RowComparison.UNKNOWN
-        if rows is None:
-            return RowComparison.CONTINUED
-        for _ in range(QUERY_TRIES):
-            with suppress(sqlite3.Error):
-                has_rows = continues(self._path, rows, stop=self._services.stop)
-                return RowComparison.CONTINUED if has_rows else RowComparison.DISCONTINUED
-            time.sleep(QUERY_AGAIN_SECONDS)
-        return RowComparison.UNKNOWN
+        return RowComparison.CONTINUED if has_rows else RowComparison.DISCONTINUED
 
     def check_reset(self, detector: ResetDetector, sampled: Record | None) -> ResetCheck | None:
         """Check whether the database was recreated since the snapshot `sampled`, and take a new sample of its rows.
 
-        Returns None while the database cannot be queried, because the detector would take a failed query for a reset.
+        Returns None while the database cannot be queried.
+        """
+        earlier = [sampled] if sampled else []
+        return self._query(lambda: detector.check(self._path, earlier, self._services.stop, is_live=True))
+
+    def _query(self, query: Callable[[], T]) -> T | None:
+        """Return the result of a query of the live database, or None if it cannot be queried now.
+
+        The query reads the main file as if it were immutable, which takes no lock and ignores the WAL. It can therefore
+        fail during a checkpoint, and is then repeated.
         """
         if not self._can_be_queried():
             return None
-        if sampled is None:
-            return detector.check(self._path, [], self._services.stop)
-        if self.compare_rows(sampled) is RowComparison.UNKNOWN:
-            return None
-        return detector.check(self._path, [sampled], self._services.stop)
+        for _ in range(QUERY_TRIES):
+            with suppress(sqlite3.Error):
+                return query()
+            time.sleep(QUERY_AGAIN_SECONDS)
+        return None

@@ -74,8 +74,8 @@ CONFLICT_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "treats a recreated database as a continuation of the old one",
         "node/ingest/sqlite/reset_detection.py",
-        "return continues(copy, earlier, scan=scan, stop=stop)",
-        "return True",
+        "return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)",
+        "return False",
         "-x tests/node/ingest/test_reset_detection.py",
     ),
     Mutant(

@@ -48,15 +48,20 @@ class ResetDetector:
     _reset_times: list[float] = field(default_factory=list)  # of the consecutive resets
     _rewrites_rows: bool = False  # the application replaces all its rows as a matter of routine
 
-    def check(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False) -> ResetCheck:
+    def check(
+        self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool] = lambda: False, *, is_live: bool = False
+    ) -> ResetCheck:
         """Compare a snapshot's rows with `versions` (newest first), and return those to keep under separate names.
 
         After RESETS_MAX resets in a row, no more are kept until a snapshot continues its predecessors again. Otherwise
         an application that always rewrites its rows would fill the disks.
+
+        A failed query of a copy counts as a reset, because the database may be damaged. With `is_live`, this raises the
+        sqlite3.Error instead, because any checkpoint can fail a query of the file that a program is writing.
         """
         live = [version for version in versions if version.state is State.LIVE]
         rows = _try_sample(copy, stop)  # first, because a live file may be reset between the two queries
-        discontinued = self._discontinued(copy, live, stop)
+        discontinued = self._discontinued(copy, live, stop, is_live)
         if live and not discontinued:
             rows = rows or noted_sample(live[0])  # a failed query must not make the database look empty
             self._reset_times = []
@@ -80,7 +85,9 @@ class ResetDetector:
         self._reset_times.append(now)
         self._rewrites_rows = len(self._reset_times) >= RESETS_MAX
 
-    def _discontinued(self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool]) -> list[Record]:
+    def _discontinued(
+        self, copy: Path, versions: Sequence[Record], stop: Callable[[], bool], is_live: bool
+    ) -> list[Record]:
         """Return the versions whose rows the snapshot lacks. Skip those that a later one was compared with.
 
         Retention must keep these versions, because no newer one has their rows. A skipped version was already kept, or
@@ -90,7 +97,13 @@ class ResetDetector:
         already_compared: set[str] = set()
         for version in versions:
             is_newest = version is versions[0]
-            if _short_digest(version) not in already_compared and self._is_discontinued(version, is_newest, copy, stop):
+            is_unchecked = _short_digest(version) not in already_compared
+            try:
+                if is_unchecked and self._is_discontinued(version, is_newest, copy, stop):
+                    discontinued.append(version)
+            except sqlite3.Error:
+                if is_live:
+                    raise
                 discontinued.append(version)
             already_compared.update(compared_with(version))
         return discontinued
@@ -103,17 +116,9 @@ class ResetDetector:
         private_copy = self.private_path(version.digest)
         rows = noted_sample(version) or _try_sample(private_copy, stop)
         if rows is not None:
-            return not _certainly_continues(copy, rows, scan=not self._rewrites_rows, stop=stop)
+            return not continues(copy, rows, scan=not self._rewrites_rows, stop=stop)
         # A version from an older release that is stored elsewhere cannot be compared, and may be the only data.
         return is_newest and not _has_note(version) and not private_copy.exists()
-
-
-def _certainly_continues(copy: Path, earlier: Sample, *, scan: bool, stop: Callable[[], bool]) -> bool:
-    """Whether a snapshot has rows of an earlier sample. False if the query fails: an extra version is harmless."""
-    try:
-        return continues(copy, earlier, scan=scan, stop=stop)
-    except sqlite3.Error:
-        return False
 
 
 def _try_sample(copy: Path, stop: Callable[[], bool]) -> Sample | None:

@@ -6,15 +6,18 @@ import fcntl
 import sqlite3
 import struct
 from contextlib import closing, suppress
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from node.ingest.sqlite import activity, locks, scan_lock
+from node.ingest.sqlite import activity, locks, row_sample, scan_lock
+from node.ingest.sqlite.reset_detection import ResetDetector
 from node.ingest.sqlite.snapshot import SourceBusyError
 from node.live import capture, tracker
 from node.live.pacing import Pacing
+from protocol.values import Record
 from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, writer
 from tests.support.command_line import until
 from tests.support.live_files import MemoryStore
@@ -203,3 +206,27 @@ def test_only_frequent_scans_are_postponed() -> None:
     assert pacing.is_snapshot_due(101, needs_scan=True)
     pacing.delay_next_scan(101, 0.75, 1)
     assert not pacing.is_snapshot_due(102, needs_scan=True)
+
+
+@pytest.mark.parametrize("torn_query", [1, 2, 3])
+def test_a_query_that_overlaps_a_checkpoint_is_no_reset(bench: Bench, monkeypatch, torn_query: int) -> None:
+    start(bench, "WAL")
+    content = bench.path.read_bytes()
+    detector = ResetDetector(lambda digest: bench.folder / "absent")
+    connect = row_sample.connect_at_rest
+    queries = count(1)
+
+    def connect_during_checkpoint(*arguments):
+        # A checkpoint writes the header, with the new size, before the appended pages.
+        bench.path.write_bytes(content[:-8192] if next(queries) == torn_query else content)
+        return connect(*arguments)
+
+    with tracking(bench, MemoryStore(bench.folder)) as tracked:
+        tracked.may_have_changes()
+        sampled = Record(
+            "game/a/live.db", 1, "a", bytes(32), bytes(32), 1, meta=tracked.check_reset(detector, None).note
+        )
+        monkeypatch.setattr(row_sample, "connect_at_rest", connect_during_checkpoint)
+        check = tracked.check_reset(detector, sampled)
+    assert check.has_sample
+    assert not check.apart
