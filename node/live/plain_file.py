@@ -26,13 +26,14 @@ from node.ingest.sqlite.header import (
 )
 from node.ingest.sqlite.snapshot import SnapshotStoppedError
 from node.live.replica_notes import ChangedByUserError, Note
-from node.live.transactions import Transaction
+from node.live.transactions import Pages, Transaction
 from node.live.whole_pages import WholePages
 from storage.blobstore.mappings import tick_of
 from storage.segments.assembly import Assembly
 from storage.segments.format import CHECKSUM_MASK, checksum_term, page_hash
 
 COUNTER_STEP = 0x9E3779B1  # releases up to 0.5.0 added this to the change counter in each update; SQLite adds 1
+KEPT_PAGES_MAX = 256  # in memory between the comparison and the commit: usually 1 MiB, and at most 16
 _FIELDS_WITHOUT_DATA = (FORMAT_VERSIONS, CHANGE_COUNTER, SIZE_IN_PAGES, SCHEMA_COOKIE, VALID_FOR, SQLITE_VERSION)
 
 Content = Assembly | WholePages
@@ -46,6 +47,7 @@ class Changes:
     first_page: bytes  # its new content; every update writes it, for its counters
     others: array[int]  # the numbers of the other pages that differ
     checksum_change: int
+    kept: list[bytes]  # the new content of the first of those pages
 
     def __bool__(self) -> bool:
         return bool(self.others or self.checksum_change)
@@ -121,6 +123,7 @@ def find_changes(content: Content, database: Transaction, stop: Stop) -> Changes
     """Compare a database with a snapshot of the same page size."""
     first_page = database.read(0)
     others = array("I")
+    kept: list[bytes] = []
     checksum_change = -checksum_of(database, stop, first_page=content.description.file_pages)  # the pages to cut off
     for page, new in _pages(content, stop):
         if page < database.file_pages:
@@ -133,18 +136,22 @@ def find_changes(content: Content, database: Transaction, stop: Stop) -> Changes
             first_page = new
         else:
             others.append(page)
-    return Changes(first_page, others, checksum_change & CHECKSUM_MASK)
+            if len(kept) < KEPT_PAGES_MAX:
+                kept.append(new)
+    return Changes(first_page, others, checksum_change & CHECKSUM_MASK, kept)
 
 
 def apply(changes: Changes, content: Content, database: Transaction, stop: Stop, *, to_wal_mode: bool = False) -> None:
-    """Commit the changes to a locked database. Their pages are read a second time, because they may not fit memory."""
+    """Commit the changes to a locked database. Their pages are read a second time if they did not fit memory."""
     file_pages = content.description.file_pages
     first_page = _with_new_counters(changes.first_page, database.read(0), file_pages)
     if to_wal_mode:
         first_page[FORMAT_VERSIONS] = b"\2\2"
-    wanted = PageSet()
-    wanted.update(changes.others)
-    others = ((page, new) for page, new in _pages(content, stop) if page in wanted)
+    others: Pages = zip(changes.others, changes.kept, strict=True)
+    if len(changes.kept) < len(changes.others):
+        wanted = PageSet()
+        wanted.update(changes.others)
+        others = ((page, new) for page, new in _pages(content, stop) if page in wanted)
     database.commit(array("I", [0]) + changes.others, chain([(0, bytes(first_page))], others), file_pages)
 
 

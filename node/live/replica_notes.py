@@ -6,7 +6,7 @@ import json
 import os
 import threading
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from node.host.atomic_files import replace_file
@@ -31,7 +31,7 @@ class ChangedByUserError(Exception):
         self.found = found
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Signature:
     """The sizes and times of a file and its WAL. While they stay equal, nobody has written to either."""
 
@@ -49,7 +49,7 @@ class Signature:
         return Signature(status.st_size, status.st_mtime_ns, *wal_stat, status.st_ino, status.st_ctime_ns)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Note:
     """Says that the file at `path` is the replica of a name, and which version or snapshot it has. Stored as JSON."""
 
@@ -85,7 +85,7 @@ class Note:
 
     def finished(self, signature: Signature) -> Note:
         """Return the note which says that the file has the noted content for as long as it has this signature."""
-        return replace(self, **asdict(signature), updating=False, may_be_absent=False, next_checksum=None)
+        return replace(self, **vars(signature), updating=False, may_be_absent=False, next_checksum=None)
 
     def matches(self, status: os.stat_result) -> bool:
         """Whether a file is as we left it. During an update its size and mtime change, so only its inode can tell."""
@@ -147,7 +147,7 @@ def _encode(note: Note) -> bytes:
 
     That release rejects unknown fields. They are therefore nested in `counter`, which it overwrites in its next update.
     """
-    fields = asdict(note)
+    fields = dict(vars(note))  # `asdict` would take a tenth of an update
     if not (note.updating or note.wal_bytes):
         released = {name: fields.pop(name) for name in _RELEASED_FIELDS}
         fields = {**released, "counter": fields}

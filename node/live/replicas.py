@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import takewhile
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,15 +24,18 @@ from protocol.clock import age_ms
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.events import ReplicaDeleted, Withdrawn
-from protocol.names import InvalidNameError, called, name_apart, plain_name
+from protocol.fleet import WATCH_KIND
+from protocol.names import InvalidNameError, called, is_composite, name_apart, plain_name
 from protocol.replication.lineage import is_database
 from protocol.retention import live_expiry
 from protocol.streams import pruning
-from protocol.values import Digest, Place, Record, State
+from protocol.values import Batch, Digest, Place, Record, State
 from storage.errors import StoreError
 from storage.segments.format import SQLITE
 
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
+UPDATES_PER_SECOND = 2.0  # for all those files together: an update takes eight syncs, however few pages it has
+WANTED_SECONDS_MAX = 3.0  # however many files are busy
 STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
 RECENT_SECONDS = 60  # a stream that has changed this recently is checked often while it has no file here
 EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
@@ -84,6 +87,11 @@ class Replicas(Assembler):
             version, place = ordinary
             return ReplicaState(place.path, version.hlc, obstacle)
         return ReplicaState(None, 0, obstacle)
+
+    def has_applied(self, record: Record) -> bool:
+        """Whether the file at a record's normal path has that record or a later one. `watch_files` observes it."""
+        note = self.files.notes.get(called(record.name))
+        return note is not None and note.order >= record.order and note.path == self.normal_path(record)
 
     async def before_receipt(self, stored: Sequence[Record]) -> None:
         """Update the plain files of newly stored databases, so that they are current when the writer's `wait` ends."""
@@ -155,10 +163,23 @@ class Replicas(Assembler):
         """Whether a new record may call for a first replica: it is a part or a snapshot of a live file."""
         return is_new_part(record) or marks.is_paged(record) or is_database(record)
 
+    def _awaits_content(self, record: Record) -> bool:
+        return is_composite(record.name) and not self._context.core.backlog.has_bytes(record.digest)
+
+    def on_committed(self, batches: Iterable[Batch]) -> None:
+        """Also refresh the streams of which a segment has arrived."""
+        batches = list(batches)
+        super().on_committed(batches)
+        catalog = self._context.core.ctx.catalog
+        stored = {place.digest for batch in batches for place in batch.places if place.private}
+        for record in chain.from_iterable(map(catalog.sharers, stored)):
+            if is_composite(record.name) and record.kind != WATCH_KIND:
+                self.refresh_soon(called(record.name))
+
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a name's replica. Return the seconds until the next attempt."""
         core = self._context.core
-        snapshots = [index for index in core.streams.snapshots(stream) if marks.is_paged(index)]
+        snapshots = list(islice(filter(marks.is_paged, core.streams.snapshots(stream)), SNAPSHOTS_TRIED))
         versions = self._live_versions(stream)
         whole = versions[0] if versions else None
         if snapshots and await self._delete_if_expired(snapshots[0]):
@@ -218,12 +239,10 @@ class Replicas(Assembler):
         self._obstacles.pop(stream, None)
         if isinstance(result, NoUpdate) and result in OBSTACLES:
             self._obstacles[stream] = OBSTACLES[result]
-        # The arrival of a whole version's content starts an attempt, but that of a snapshot's parts does not.
-        awaits_parts = marks.is_paged(newest) and (records is None or records[-1] != newest)
-        if awaits_parts or (records and isinstance(result, NoUpdate)):
+        if records and isinstance(result, NoUpdate):
             self._stale.add(stream)
         first_file_seconds = await self._build_first_file(stream, whole)
-        if records is None and not awaits_parts:
+        if records is None and not marks.is_paged(newest):
             return 0.0
         if stream not in self.files.notes:
             is_recent = age_ms(newest.hlc, self._context.now_ms()) < RECENT_SECONDS * 1000
@@ -288,7 +307,8 @@ class Replicas(Assembler):
         """Return the seconds between updates of a replica: few if this node wants the file, more on a mere holder."""
         context = self._context
         if context.core.policy.wants(newest):
-            return WANTED_SECONDS
+            busy_files = len(self._stale) + len(self._running)
+            return min(WANTED_SECONDS_MAX, max(WANTED_SECONDS, busy_files / UPDATES_PER_SECOND))
         return min(HELD_SECONDS, context.fleet.routing_for(context.node).auto_sync_interval_seconds)
 
     def _newest_held(self, sources: list[Record]) -> list[Record] | None:
@@ -436,8 +456,8 @@ class Replicas(Assembler):
 
         If the normal path will soon be free, it is the only candidate, so that the replica need not move later.
         """
-        normal = self.normal_path(index)
-        if normal and called(index.name) not in self.files.notes and self._is_being_vacated(normal, index):
+        normal = None if called(index.name) in self.files.notes else self.normal_path(index)
+        if normal and self._is_being_vacated(normal, index):
             return [normal]
         return self.possible_paths(index)
 

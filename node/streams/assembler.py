@@ -68,6 +68,10 @@ class Assembler(ABC):
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a stream's replica. Return the seconds until the next attempt."""
 
+    def _awaits_content(self, record: Record) -> bool:
+        """Whether a new record calls for no attempt, because the arrival of its content will start one."""
+        return False
+
     def start(self, task_name: str) -> None:
         committer = self._context.committer
         earlier = committer.on_committed
@@ -89,6 +93,8 @@ class Assembler(ABC):
             for record in batch.rows.records:
                 if not (built or record.name.startswith("spore") or is_database(record)):
                     continue  # most records, on most nodes
+                if self._awaits_content(record):
+                    continue
                 stream = (retired_epoch(record.name) or (called(record.name),))[0]
                 if stream in built or self._concerns(record):
                     self.refresh_soon(stream)

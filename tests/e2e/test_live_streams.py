@@ -277,8 +277,8 @@ def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None
         fleet.spore("a", "broadcast", name)
         shows(fleet, "d", "runs/study", earlier)
 
-        (fleet.nodes["c"].root / "runs/mine").write_bytes(b"mine")
         shows(fleet, "c", "runs/study", earlier)
+        (fleet.nodes["c"].root / "runs/mine").write_bytes(b"mine")
         (fleet.nodes["c"].root / "runs/mine").rename(fleet.nodes["c"].root / "runs/study")
         fleet.ask("c", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)
         writer.run(PLAY)

@@ -21,7 +21,8 @@ from protocol.alerts.values import printable
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
 from protocol.names import PART_KIND, RESERVED_KIND
-from protocol.values import Batch, Hlc
+from protocol.streams.marks import is_paged
+from protocol.values import Batch, Hlc, Record
 
 if TYPE_CHECKING:
     from node.directories.replicas import DirectoryReplicas
@@ -92,9 +93,11 @@ class DeliveryMonitor:
     def __init__(self, context: AgentContext, replicas: Replicas, directories: DirectoryReplicas) -> None:
         self._context = context
         self._expected_of = partial(expected_of, context, replicas, directories)
+        self._replicas = replicas
         self._directories = directories
         self.gaps: dict[str, Gap] = {}
         self._changed: set[str] = set()
+        self._snapshots: dict[str, Record] = {}  # by name, the newest of a live file since the last poll
         self._needs_sweep = False  # some names were left out of `gaps` or `_changed`
         self._wanted = 0  # as of the last sweep
         self._untracked = 0  # the gaps beyond NAMES_MAX, as of the last sweep
@@ -110,14 +113,18 @@ class DeliveryMonitor:
     def on_committed(self, batches: Iterable[Batch]) -> None:
         node = self._context.node
         for record in (record for batch in batches for record in batch.rows.records):
-            if len(self._changed) >= NAMES_MAX:
+            if len(self._changed) + len(self._snapshots) >= NAMES_MAX:
                 self.sweep_soon()
                 return
             name = subject_of(record.name, node)
             is_own_file = record.origin == node and record.kind != RESERVED_KIND
             has_no_path = record.name.startswith(f"{PART_KIND}/") or name.startswith(_WITHOUT_PATH)
-            if not (is_own_file or has_no_path):
+            if is_own_file or has_no_path:
+                continue
+            if not is_paged(record):
                 self._changed.add(name)
+            elif record.order >= self._snapshots.get(name, record).order:
+                self._snapshots[name] = record
 
     def sweep_soon(self) -> None:
         """Note that this node may want other files than before, without a call of `on_committed`."""
@@ -219,12 +226,19 @@ class DeliveryMonitor:
             await next_poll(POLL_SECONDS)
             now = time.monotonic()
             due = (gap.name for gap in self.gaps.values() if gap.is_check_due(now))
-            names = list(self._changed.union(due))
+            names = list(self._changed.union(due, self._take_unapplied()))
             self._changed.clear()
             for first in range(0, len(names), PAGE):
                 began = time.process_time()
                 await self.check(names[first : first + PAGE])
                 await _rest_after(began)
+
+    def _take_unapplied(self) -> list[str]:
+        """Return the wanted live files that lack a new snapshot. Checking the others would read their histories."""
+        snapshots = self._snapshots
+        self._snapshots = {}
+        wants = self._context.core.policy.wants
+        return [name for name, index in snapshots.items() if wants(index) and not self._replicas.has_applied(index)]
 
     async def _sweep_forever(self) -> None:
         while True:

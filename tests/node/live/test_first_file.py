@@ -19,7 +19,7 @@ from node.live import capture, marks, plain_file, replicas
 from node.live.replicas import Replicas
 from protocol.composites import NEEDS, Numbers, Position, index_name, part_name
 from protocol.fleet import Fleet, Host
-from protocol.values import Digest, Place, Record, State
+from protocol.values import Batch, Digest, Place, Record, State
 from storage.errors import NoSpaceError
 from storage.segments.format import SQLITE, SegmentError
 from tests.support.cores import NOW, Bench, commits, record
@@ -69,9 +69,9 @@ class Holder:
         for each in records:
             self.replicas.on_committed(commits(self.bench.told("beta", each)))
             self.store.blobs[each.digest] = self.copy.store.blobs[each.digest]
-            self.bench.has(
-                places=[Place(f".spore/versions/{each.digest.hex()}", each.digest, 1, 1, each.size, 1, True)]
-            )
+            place = Place(f".spore/versions/{each.digest.hex()}", each.digest, 1, 1, each.size, 1, True)
+            self.bench.has(places=[place]).core.ctx.catalog.forget()
+            self.replicas.on_committed([Batch(places=(place,))])
             if STREAM in self.replicas._stale:
                 self.refresh()
 
@@ -104,6 +104,14 @@ def holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Holder]:
         made = Holder(writer, tmp_path / "alpha")
         with closing(made.copy), closing(made.replicas):
             yield made
+
+
+def test_records_without_their_content_start_no_attempt(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts: list[str] = []
+    monkeypatch.setattr(holder.replicas, "refresh_soon", attempts.append)
+    for each in holder.snapshot():
+        holder.replicas.on_committed(commits(holder.bench.told("beta", each)))
+    assert not attempts
 
 
 def test_each_part_is_written_once_as_it_arrives(holder: Holder) -> None:
