@@ -522,7 +522,8 @@ class Ingestor:
             return Ingested(accepted)
         kept = accepted.source.place.path if isinstance(accepted.source, PrivateCopy) else asked.path
         reset = self.databases.check_reset(asked.path, self.root / kept, asked.versions)
-        if not has_log(str(self.root / asked.path)):  # the main file is complete only while there is no WAL or journal
+        # The main file is complete only while there is no WAL or journal. A commit during the check looks like a reset.
+        if not has_log(str(self.root / asked.path)) and (not reset.apart or self._is_as_requested(asked)):
             return Ingested(accepted, reset)
         match accepted.source:
             case PrivateCopy(place):
@@ -530,6 +531,12 @@ class Ingestor:
             case Referenced(place) if is_held(place.path):  # otherwise it is the user's own file
                 self.blobstore.unlink_held(place.path)
         raise FileChangingError(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
+
+    def _is_as_requested(self, asked: FileRequest) -> bool:
+        """Whether a file has not been written since it was found. A deleted one has not."""
+        with contextlib.suppress(OSError):
+            return signature_of(os.stat(self.root / asked.path)) == asked.stamp
+        return True
 
     def _not_accepted(self, found: Found, problem: Exception) -> None:
         """Schedule a retry for a file that could not be ingested, unless it was deleted. Startup does not wait for
