@@ -128,6 +128,9 @@ class Numbers:
     def __le__(self, other: Numbers) -> bool:
         return all(other._covers(first, last) for first, last in self.ranges)
 
+    def overlaps(self, other: Numbers) -> bool:
+        return len(Numbers.union((self, other))) < len(self) + len(other)
+
     def _covers(self, first: int, last: int) -> bool:
         at = bisect_right(self.ranges, first, key=lambda each: each[0])
         return at > 0 and self.ranges[at - 1][1] >= last

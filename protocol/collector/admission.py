@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cache
 
 from protocol.collector.contents import TrashContents
 from protocol.collector.entries import run_of
@@ -44,11 +45,13 @@ class Admission:
         records: dict[int, Record] = {}
         states: set[str] = set()
         found = []
+        leaving = Numbers.of(dropped)
+        places = cache(catalog.places)  # the snapshots of a live file share most of their parts
         for number, index in indexes.items():
             needs = needs_of(index) or Numbers()
             state = state_of(index)
-            if number not in dropped:
-                if not any(each in needs for each in dropped):
+            if number not in leaving:
+                if not needs.overlaps(leaving):
                     continue
             elif self.no_room or self.is_unwanted(index):
                 continue
@@ -58,7 +61,7 @@ class Admission:
             records = records or numbered(catalog, PART_KIND, epoch) | indexes
             # The trash has the first shares of a multi-host save if they have left the manifest already.
             has_shares = len(indexes) >= (number_in(index.meta, "hosts") or 0) or epoch in self._contents.by_unit
-            retired = describe(catalog, index, records, has_shares)
+            retired = describe(catalog, index, records, has_shares, places)
             if retired is not None:
                 found.append(retired)
                 states.add(state if retired.was_here else "")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -94,11 +94,17 @@ def numbered(catalog: ManifestRows, kind: str, epoch: str) -> dict[int, Record]:
     return {position_of(record.name).number: record for record in own}
 
 
-def describe(catalog: ManifestRows, index: Record, records: Mapping[int, Record], has_shares: bool) -> Retired | None:
+def describe(
+    catalog: ManifestRows,
+    index: Record,
+    records: Mapping[int, Record],
+    has_shares: bool,
+    places: Callable[[Digest], tuple[Place, ...]],
+) -> Retired | None:
     """Describe a snapshot from the records of its epoch. Returns None if this node stores none of its content."""
     needs = list(needs_of(index) or ())
     parts = tuple(records[number] for number in needs if number in records)
-    absent = [record for record in (index, *parts) if not catalog.places(record.digest)]
+    absent = [record for record in (index, *parts) if not places(record.digest)]
     if len(absent) > len(parts):
         return None
     is_known = len(parts) == len(needs) and has_shares
