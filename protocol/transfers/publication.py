@@ -16,12 +16,24 @@ from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, HeldChecked, Published
 from protocol.names import is_composite, publishable
 from protocol.replication.deletion import Deletions
-from protocol.replication.lineage import is_per_node_file
+from protocol.replication.lineage import PAGES, is_per_node_file
 from protocol.replication.policy import ANOTHER_NODE, Policy, is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK, PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
-from protocol.values import NO_DIGEST, ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
+from protocol.values import (
+    NO_DIGEST,
+    ROTATED_MARK,
+    Batch,
+    Digest,
+    NodeId,
+    Place,
+    Record,
+    RecordKey,
+    Rows,
+    State,
+    text_in,
+)
 
 PUBLISH_COUNT = 1_000  # own artifacts published together, with one sync of the file system
 FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
@@ -89,9 +101,11 @@ class Publications:
         """Commit the records that the manifest lacks, then move their files into place.
 
         A small artifact often arrives while its record is being committed. Committing an empty batch waits for that.
+        The snapshots of live files need no commit of their own: no scan finds their private files, so `_record` commits
+        each record together with its location.
         """
         rows = Rows(tuple(record for record in records if self.ctx.catalog.record(record.key) is None))
-        if not rows:
+        if all(map(_is_live_snapshot, rows.records)):
             self._name(op, records)
             return
         if may_wait and all(map(self.ctx.knows_record, rows.records)):
@@ -350,9 +364,7 @@ class Publications:
         stated = [] if self.ctx.excluded else [record.digest for record in records] + self._adopted(event)
         holdings = tuple(self.ctx.holding(digest, True) for digest in dict.fromkeys(stated))
         holdings += tuple(self.ctx.holding(digest, False) for digest in self._displaced(event))
-        # A record that was dropped meanwhile is committed again, so that retention finds its file and deletes both.
-        unknown = tuple(r for r in records if r.key in self.deletions.dropping or not self.ctx.knows_record(r))
-        rows = Rows(unknown, holdings)
+        rows = Rows(tuple(filter(self._needs_commit, records)), holdings)
         batch = Batch(rows, tuple(places), forget_places=_left(event.moved, places))
         ended = records + [record for record, _ in event.failed]
         left_over = self._left_over(event)
@@ -368,6 +380,17 @@ class Publications:
                 self._clear_beside(items, event)
 
         self.ctx.commit(batch, done, lambda error: self._uncommitted(event, incoming, error))
+
+    def _needs_commit(self, record: Record) -> bool:
+        """Whether a published file's record must be committed with its location.
+
+        A record that was dropped meanwhile is committed again, so that retention finds its file and deletes both.
+        """
+        if record.key in self.deletions.dropping or not self.ctx.knows_record(record):
+            return True
+        return (
+            _is_live_snapshot(record) and self.ctx.catalog.record(record.key) is None
+        )  # the commit in flight may fail
 
     def _marked(self, record: Record, place: Place) -> Place:
         published = self._is_for_others(record, place)
@@ -509,6 +532,10 @@ class Publications:
         events, self._unrecorded = self._unrecorded, []
         for event in events:
             self._record(event, None, is_late=True)
+
+
+def _is_live_snapshot(record: Record) -> bool:
+    return is_composite(record.name) and bool(text_in(record.meta, PAGES))
 
 
 def _left(moved: tuple[tuple[str, Place], ...], places: list[Place]) -> tuple[str, ...]:

@@ -231,8 +231,8 @@ DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "publishes a file before its record is written, so that an old version wins after a crash",
         "protocol/transfers/publication.py",
-        "        if not rows:\n            self._name(op, records)\n            return\n",
-        "        self._name(op, records)\n        return\n",
+        "if all(map(_is_live_snapshot, rows.records)):",
+        "if True:",
         "tests/protocol/core/test_receiving.py seeds crash",
     ),
     Mutant(

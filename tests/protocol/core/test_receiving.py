@@ -70,6 +70,21 @@ def test_an_unknown_record_is_committed_before_its_file_is_published() -> None:
     assert only(alpha.settle(), f.Publish) == [f.Publish(1, (named(made, PATH),))]
 
 
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_a_live_snapshot_is_committed_with_its_location_before_the_receipt(is_in_flight: bool) -> None:
+    alpha = ready()
+    made = record(f"spore-index/game/beta/live.db/{0:016x}/{0:08x}", 5, meta=(("pages", "sqlite"),))
+    alpha.offer("beta", made)
+    alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
+    if is_in_flight:
+        alpha.hears("gamma", m.RowsMessage(Rows((made,))))
+    (publish,) = alpha.handle(e.Arrived("beta", 7, (made,)))
+    stored = alpha.published_at(publish.items[0])
+    (commit,) = alpha.handle(e.Published(publish.op, ((made, stored),)))
+    assert (commit.batch.rows.records, len(commit.batch.places)) == ((made,), 1)
+    assert sent(alpha.settle(), m.Receipt)
+
+
 def test_a_file_whose_record_cannot_be_committed_is_not_published_and_the_sender_learns_why() -> None:
     alpha, made = ready(), record(NAME, 5)
     alpha.offer("beta", made)
