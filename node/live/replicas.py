@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import chain, islice, takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.events import ReplicaDeleted, Withdrawn
 from protocol.fleet import WATCH_KIND
-from protocol.names import InvalidNameError, called, is_composite, name_apart, plain_name
+from protocol.names import INDEX_KIND, InvalidNameError, called, is_composite, name_apart, plain_name
 from protocol.replication.lineage import is_database
 from protocol.retention import live_expiry
 from protocol.streams import pruning
@@ -179,7 +179,7 @@ class Replicas(Assembler):
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a name's replica. Return the seconds until the next attempt."""
         core = self._context.core
-        snapshots = list(islice(filter(marks.is_paged, core.streams.snapshots(stream)), SNAPSHOTS_TRIED))
+        snapshots = self.recent_snapshots(stream) or list(filter(marks.is_paged, core.streams.snapshots(stream)))
         versions = self._live_versions(stream)
         whole = versions[0] if versions else None
         if snapshots and await self._delete_if_expired(snapshots[0]):
@@ -196,6 +196,19 @@ class Replicas(Assembler):
                 return TICK_SECONDS
             await self._remove(stream, to_trash=not (snapshots or versions) and self._may_be_last_copy(note))
         return await self._build_first_file(stream, whole)
+
+    def recent_snapshots(self, stream: str) -> list[Record]:
+        """Return a live file's SNAPSHOTS_TRIED newest snapshots, newest first, without reading its whole history.
+
+        Returns nothing if other or retired records are among the newest. The caller then reads the history.
+        """
+        retirements = self._context.core.streams.retirements
+        newest = self._context.manifest.newest_below(f"{INDEX_KIND}/{stream}", SNAPSHOTS_TRIED)
+        for index in newest:
+            is_snapshot = index.state is State.LIVE and marks.is_paged(index) and called(index.name) == stream
+            if not is_snapshot or retirements.covers(index):
+                return []
+        return newest
 
     def _may_be_last_copy(self, note: Note) -> bool:
         """Whether the trash needs the replica of a name that is gone. It gets a deleted whole version in any case."""

@@ -13,6 +13,7 @@ import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, closing
+from functools import lru_cache
 from pathlib import Path
 
 import aiosqlite
@@ -75,6 +76,11 @@ _HOLDING_PAGE = (
     "ORDER BY digest, node, store LIMIT ?"
 )
 _MEMBER_PAGE = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node > ? ORDER BY node LIMIT ?"
+_NEWEST_BELOW = (
+    f"SELECT {RECORD_COLUMNS} FROM records WHERE rowid IN (SELECT rowid FROM records WHERE name > ? AND name < ? "
+    "ORDER BY hlc DESC, origin DESC LIMIT ?) ORDER BY hlc DESC, origin DESC"
+)
+_recent_record = lru_cache(maxsize=1024)(record_of)  # consecutive calls return mostly the same rows
 
 
 class Manifest(ManifestReader):
@@ -161,6 +167,10 @@ class Manifest(ManifestReader):
     def sketch(self) -> Sketch:
         """Return the set-reconciliation summary of all committed rows. Read-only, and for the event loop only."""
         return self._sketch_store.sketch
+
+    def newest_below(self, prefix: str, limit: int) -> list[Record]:
+        """Return the newest records below a prefix, newest first. SQLite reads only the keys of the others."""
+        return list(map(_recent_record, self._rows(_NEWEST_BELOW, f"{prefix}/", f"{prefix}0", limit)))
 
     # Facts
 

@@ -32,7 +32,7 @@ class Expected:
     name: str
     path: str  # a directory's ends in "/"
     record: Record  # the version or snapshot that it should have
-    versions: list[Record]  # all those of its name, newest first
+    versions: list[Record]  # those of its name, newest first
     replica: ReplicaState | None  # only for a database or log, which this node assembles
 
 
@@ -63,7 +63,7 @@ def expected_of(
     """Return what should be at the path of a name, or None if this node wants no plain file of it."""
     view = context.core.streams
     policy = context.core.policy
-    versions = _versions_of(view, name)
+    versions = _versions_of(view, replicas, name)
     if not versions or not _is_wanted(context, versions[0]):
         return None
     record = _newest_due(context, versions)
@@ -87,9 +87,15 @@ def records_needed(view: StreamView, record: Record) -> list[Record]:
     return view.whole(record) or [] if is_index(record.name) else [record]
 
 
-def _versions_of(view: StreamView, name: str) -> list[Record]:
-    """Return the snapshots of a name, and its versions as a file and as an archive, newest first."""
-    found = view.snapshots(name)
+def _versions_of(view: StreamView, replicas: Replicas, name: str) -> list[Record]:
+    """Return the snapshots of a name, and its versions as a file and as an archive, newest first.
+
+    This may leave out snapshots that are older than the name's assembled file.
+    """
+    note = replicas.files.notes.get(name)
+    found = replicas.recent_snapshots(name) if note else []
+    if not (note and found and found[-1].hlc <= note.hlc):
+        found = view.snapshots(name)
     for versions in (view.ctx.versions(name), view.ctx.versions(folder_name(name))):
         if versions and versions[0].state is State.LIVE:
             found += [each for each in versions if each.state is State.LIVE and not is_passed_over(each, versions)]

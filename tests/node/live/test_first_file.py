@@ -51,6 +51,7 @@ class Holder:
         self.context = SimpleNamespace(node="alpha", core=self.bench.core, fleet=self.bench.fleet, now_ms=lambda: NOW)
         self.context.blobstore, self.context.store = self.store, self.store.store
         self.context.ingestor = SimpleNamespace(stopping=False)
+        self.context.manifest = SimpleNamespace(newest_below=lambda prefix, limit: [])
         self.replicas = Replicas(cast(Any, self.context))
 
     def snapshot(self) -> list[Record]:
