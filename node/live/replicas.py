@@ -288,9 +288,10 @@ class Replicas(Assembler):
             if await self._in_thread(partial(self._is_intact, place)):
                 is_needed = version.order < newest.order or place.path not in self._candidate_paths(newest)
                 private = await self._in_thread(partial(self.files.take_over, version, place, is_needed=is_needed))
+                is_in_the_way = is_database(version) or place.path == self.normal_path(newest)
                 if private is not None:
                     self._context.post(Withdrawn(place, TAKEN_OVER, aside=private))
-                elif stream not in self.files.notes:
+                elif is_in_the_way and stream not in self.files.notes:
                     return NoUpdate.IN_USE if is_needed else self._context.store.root / place.path
         return await self._in_thread(self.updater(records))
 
