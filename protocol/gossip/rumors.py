@@ -125,7 +125,9 @@ class Rumors:
         self.anti_entropy.on_records(peer, rows.records)
         unseen = self.batches.without_deferred(rows)
         new = self._new_among(unseen)
-        if new and (backlog or not self._is_batched(new, routine)):
+        # An earlier machine or disk with our name wrote such a record, and our next write must take it into account.
+        is_forgotten = any(record.origin == self.ctx.node for record in new.records)
+        if new and (backlog or is_forgotten or not self._is_batched(new, routine)):
             self._commit_urgent(peer, new, backlog)
         else:
             self._batch(peer, new)
