@@ -28,6 +28,8 @@ GAME_BYTES = 20_000
 PROVIDERS = 5
 IDLE_MS = 5_000  # the end of the warm-up, in which the idle rates are measured
 SECONDS_MAX = {None: 2.0, "training": 10.0}
+# Every node commits every row, so one second of 500 players takes five CPU minutes and 3 GB.
+LARGE = ("64:50:12:0.5", "514:500:12:0.5", "--seconds=1", "--tail=12", "--warm-up=8", "--mib=0")
 TOTALS = ("messages", "commits", "rows", "control bytes")
 
 
@@ -114,7 +116,7 @@ def show(result: Result, seconds: int) -> bool:
     return holds
 
 
-def main() -> int:
+def main(*words: str) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("shapes", nargs="*", default=["10:6:2:0.5"])
     parser.add_argument("--seconds", type=int, default=60, help="of play")
@@ -124,7 +126,7 @@ def main() -> int:
     parser.add_argument("--form", choices=("database", "files"), default="database")
     parser.add_argument("--latency-ms", type=int, default=0, help="1 is like loopback; default: 10 to 90")
     parser.add_argument("--seed", type=int, default=1)
-    arguments = vars(parser.parse_args())
+    arguments = vars(parser.parse_args(words))
     holds = True
     for shape in arguments.pop("shapes"):
         began = time.process_time()
@@ -135,4 +137,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(*sys.argv[1:]))

@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from simulations import Case, run_case
 from simulations.world import gc_disabled
-from tests.benchmarks import bench_agreement, bench_simulated_shares, bench_swim
+from tests.benchmarks import bench_agreement, bench_simulated_fleet, bench_simulated_shares, bench_swim
 from tests.support.lengths import scaled
 
 GIB = 1 << 30
@@ -50,6 +50,7 @@ def run_ten_thousand() -> None:
 
 
 FIGURES = (  # the longest first
+    partial(bench_simulated_fleet.main, *bench_simulated_fleet.LARGE),
     bench_simulated_shares.main,
     *(partial(bench_agreement.parted, *case) for case in reversed(bench_agreement.PARTITIONS)),
     *(partial(bench_agreement.main, (name,), large=True) for name in bench_agreement.FIGURES if name != "partition"),
