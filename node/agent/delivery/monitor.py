@@ -20,7 +20,7 @@ from node.runtime.polling import next_poll
 from protocol.alerts.values import printable
 from protocol.errors import Code, Reason
 from protocol.fleet import WATCH_KIND
-from protocol.names import PART_KIND, RESERVED_KIND
+from protocol.names import PART_KIND, RESERVED_KIND, folder_name
 from protocol.streams.marks import is_paged
 from protocol.values import Batch, Hlc, Record
 
@@ -172,6 +172,7 @@ class DeliveryMonitor:
     async def check(self, names: Collection[str]) -> tuple[int, list[Gap]]:
         """Compare up to a page of names with the root now. Returns how many of them are wanted, and their gaps."""
         context = self._context
+        context.core.ctx.catalog.expect([*names, *map(folder_name, names)])
         wanted = list(filter(None, map(self._expected_of, names)))
         gaps: list[Gap] | None = []
         if wanted:
