@@ -104,16 +104,15 @@ def as_name(value: object) -> str:
 
 
 def as_meta(value: object) -> tuple[tuple[str, str | int], ...]:
-    if type(value) is list and len(value) == 1 and type(pair := value[0]) is list and len(pair) == 2:
-        key, content = pair  # nearly every record has one field, a time
-        if type(key) is str and len(key) <= 64 and type(content) is int and 0 <= content <= NUMBER_MAX:
-            return ((key, content),)
     items: list[tuple[str, str | int]] = []
     bytes_used = 0
     for row in as_list(value, META_ITEMS_MAX, "meta"):
-        pair = as_fields(row, 2, "meta item")
-        key = as_text(pair[0], 64, "meta key")
-        content = pair[1]
+        if type(row) is list and len(row) == 2 and type(row[0]) is str and len(row[0]) <= 64:
+            key, content = row  # the usual case, without the calls
+        else:
+            pair = as_fields(row, 2, "meta item")
+            key = as_text(pair[0], 64, "meta key")
+            content = pair[1]
         if type(content) is int:
             as_int(abs(content), NUMBER_MAX, "meta number")
         elif type(content) is not str:
