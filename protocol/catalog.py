@@ -56,6 +56,10 @@ class Catalog(Protocol):
         """The versions of each name, newest first, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...
 
+    def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
+        """The live records with each digest, as from `sharers`, or None if that exceeds `MANY_ROWS_MAX` rows."""
+        ...
+
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         """Which nodes store or have retracted each digest, or None if that exceeds `MANY_ROWS_MAX` rows."""
         ...

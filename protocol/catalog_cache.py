@@ -164,10 +164,11 @@ class CatalogCache:
         digests: Collection[Digest] = (),
         paths: Collection[str] = (),
         placed: Collection[Digest] = (),
+        shared: Collection[Digest] = (),
     ) -> None:
         """Prefetch in bulk: versions of `names`, holders of `digests`, and local files by path or digest (`placed`).
 
-        A single key is not prefetched.
+        `shared` names the digests whose live records are needed. A single key is not prefetched.
         """
         still = self._changing
         if len(names) > 1:
@@ -176,6 +177,8 @@ class CatalogCache:
             _prefetch(self._statements, digests, self._catalog.statements_of)
         if len(placed) > 1:
             _prefetch(self._places, placed, self._catalog.places_among)
+        if len(shared) > 1:
+            _prefetch(self._sharers, shared, self._catalog.sharers_among)
         if len(paths) > 1:
             _prefetch(self._at, (path for path in paths if path not in still), self._load_places)
 
@@ -186,6 +189,9 @@ class CatalogCache:
 
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
         return self._catalog.versions_of(names)
+
+    def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
+        return self._catalog.sharers_among(digests)
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return self._catalog.statements_of(digests)

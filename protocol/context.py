@@ -23,7 +23,20 @@ from protocol.log_events import LogEvent
 from protocol.messages import Message
 from protocol.names import is_composite, kind_in
 from protocol.scope import Access, GuestScope
-from protocol.values import Batch, Digest, Holding, HoldingKey, NodeId, Place, Record, RecordKey, State, StoreId, newer
+from protocol.values import (
+    Batch,
+    Digest,
+    Holding,
+    HoldingKey,
+    NodeId,
+    Place,
+    Record,
+    RecordKey,
+    State,
+    StoreId,
+    joined,
+    newer,
+)
 from protocol.writers import Writers
 
 COPIES_MAX = 100_000  # cached `min_copies` results: ten kinds from each of 10,000 members
@@ -227,9 +240,10 @@ class Context:
         self._forget_entries(upto)
 
     def _prefetch(self, upto: int) -> None:
-        batches = takewhile(lambda started: started.seq <= upto, self._started)
-        records = (record for each in batches for record in each.batch.rows.records)
-        self.catalog.expect(digests=[record.digest for record in records if self.accepted_here(record)])
+        rows = joined(each.batch.rows for each in takewhile(lambda started: started.seq <= upto, self._started))
+        accepted = [record.digest for record in rows.records if self.accepted_here(record)]
+        held = [holding.digest for holding in rows.holdings if holding.node == self.node]
+        self.catalog.expect(digests=accepted, shared=held)
 
     def failed(self, first: int, upto: int, error: str) -> None:
         """Discard the commits up to `upto`, and run the failure callbacks of those from `first` on."""

@@ -200,7 +200,7 @@ class NodeCore:
         return {
             e.Boot: self._on_boot,
             e.Put: self.acceptance.put,
-            e.PutsAhead: lambda event: self.ctx.catalog.expect(event.names, event.digests, event.paths),
+            e.PutsAhead: self.acceptance.prefetch,
             e.Inherit: self.acceptance.inherit,
             e.Adopt: self.adoption.adopt,
             e.AdoptRecords: self.adoption.adopt_records,

@@ -251,6 +251,7 @@ def is_hidden(path: str) -> bool:
     return "/." in f"/{folder if file in INDEX_FILES else path}"
 
 
+@lru_cache(maxsize=1024)  # each decision about a file derives its paths several times
 def publication_path(name: str, origin: str, own_node: str, per_node: bool, replicas: str | None = None) -> str:
     """Return the path below our root at which a record is published. A directory's path ends in "/".
 

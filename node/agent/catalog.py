@@ -12,7 +12,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 
 from node.enrollment.membership import Membership
 from node.reader import catalog
@@ -22,7 +22,7 @@ from protocol.holds import HELD
 from protocol.names import INDEX_KIND, PART_KIND
 from protocol.streams.lease_record import LEASES
 from protocol.streams.trash import DELETED
-from protocol.values import NO_DIGEST, Batch, Rows, State
+from protocol.values import NO_DIGEST, Batch, Digest, Rows, State
 from storage.blobstore.safe_paths import ensure_folder
 from storage.errors import StoreError
 from storage.files import FileLayer, opened
@@ -35,7 +35,12 @@ PAGE_ROWS = 200  # encoded at once on the event loop: a few milliseconds
 APPEND_SECONDS_MAX = 0.25  # that a commit waits for its lines
 SYNC_SECONDS = 1.0  # between syncs; the manifest has the same rows on disk meanwhile
 GROWTH_BYTES_MIN = 1 << 20  # a journal is rewritten once it has doubled, and has grown by this much
+LINES_PER_FILE_MAX = 3  # a stored file needs two lines, so up to this many, a rewrite would save little
 WAITING_LINES_MAX = 50_000  # while the root hangs; beyond that, a rewrite replaces them
+
+
+def _placed_by(batches: Sequence[Batch]) -> set[Digest]:
+    return {place.digest for batch in batches for place in batch.places} - {NO_DIGEST}
 
 
 class CatalogKeeper:
@@ -52,6 +57,7 @@ class CatalogKeeper:
         self._is_whole = False  # it has received all of the manifest's rows
         self._is_stale = True  # it has missed a change
         self._size_bytes = self._size_bytes_max = 0
+        self._line_count = 0
         self._serials = count(1)  # the rows of a rewrite have 0, so every later change outranks them
         self._waiting: list[bytes] = []
         self._appending = asyncio.Lock()
@@ -95,8 +101,7 @@ class CatalogKeeper:
     async def describe(self, batches: Sequence[Batch]) -> None:
         """Append committed batches before the core acknowledges them."""
         try:
-            entries = [entry for batch in batches for entry in self._entries_of(batch)]
-            entries += set(self._versions_at(batches)).difference(entries)
+            entries = chain(self._entries_of(batches), self._versions_at(batches))
             self._waiting += [catalog.encode_line(next(self._serials), entry) for entry in entries]
         except Exception:  # the commit has succeeded, even if the manifest is now unreadable or has quarantined a row
             self.invalidate()
@@ -108,22 +113,28 @@ class CatalogKeeper:
             self._append_task = asyncio.create_task(self._append_waiting())
             await asyncio.wait([self._append_task], timeout=APPEND_SECONDS_MAX)
 
-    def _entries_of(self, batch: Batch) -> Iterator[str]:
-        yield from map(catalog.dropped_entry, batch.forget_records)
-        yield from map(catalog.file_entry, batch.forget_places)
-        for record in batch.rows.records:
-            is_needed = record.name.startswith(STREAM_RECORDS) or record.state is not State.LIVE
-            if is_needed or (record.digest != NO_DIGEST and self._context.manifest.stores(record.digest)):
-                yield catalog.record_entry(record)
-        for place in batch.places:
-            yield catalog.file_entry(place.path, place.digest)
+    def _entries_of(self, batches: Sequence[Batch]) -> Iterator[str]:
+        placed = _placed_by(batches)
+        recorded = {record.digest for batch in batches for record in batch.rows.records}
+        stored = placed | self._context.manifest.stored_among(recorded - placed - {NO_DIGEST})
+        for batch in batches:
+            yield from map(catalog.dropped_entry, batch.forget_records)
+            yield from map(catalog.file_entry, batch.forget_places)
+            for record in batch.rows.records:
+                if record.digest in stored or record.name.startswith(STREAM_RECORDS) or record.state is not State.LIVE:
+                    yield catalog.record_entry(record)
+            for place in batch.places:
+                yield catalog.file_entry(place.path, place.digest)
 
     def _versions_at(self, batches: Sequence[Batch]) -> Iterator[str]:
-        """Describe the plain versions whose content has arrived, because their records may have come earlier."""
-        for digest in {place.digest for batch in batches for place in batch.places} - {NO_DIGEST}:
-            for record in self._context.manifest.sharers(digest):
-                if not record.name.startswith(STREAM_RECORDS):
-                    yield catalog.record_entry(record)
+        """Describe the plain versions that were recorded before these batches, which have brought their content."""
+        manifest = self._context.manifest
+        placed = _placed_by(batches)
+        described = {record for batch in batches for record in batch.rows.records}
+        sharers = manifest.sharers_among(placed) or {digest: manifest.sharers(digest) for digest in placed}
+        for record in chain.from_iterable(sharers.values()):
+            if record not in described and not record.name.startswith(STREAM_RECORDS):
+                yield catalog.record_entry(record)
 
     async def _append_waiting(self) -> None:
         try:
@@ -141,18 +152,27 @@ class CatalogKeeper:
         async with self._appending:
             await self._in_thread(self._write, content)
         self._size_bytes += len(content)
+        self._line_count += content.count(b"\n")
 
     async def write_catalog(self) -> None:
         """Rewrite and sync the journal as needed, until cancelled. Raises disk errors, and may be called again."""
         self._is_stale = True
         while True:
             self._changed.clear()
-            if self._is_stale or self._size_bytes > self._size_bytes_max:
+            if self._is_stale or await self._is_outdated():
                 await self._rewrite()
             else:
                 await self._in_thread(self._sync, 1)
             await asyncio.sleep(SYNC_SECONDS)
             await self._changed.wait()
+
+    async def _is_outdated(self) -> bool:
+        """Whether the journal has doubled, and not merely because the root has more files."""
+        if self._size_bytes <= self._size_bytes_max:
+            return False
+        self._size_bytes_max = 2 * self._size_bytes
+        file_count, _ = await self._context.manifest.queries.count_places()
+        return self._line_count > LINES_PER_FILE_MAX * file_count
 
     async def _rewrite(self) -> None:
         """Write a new journal, and then delete the covered ones. An attempt after a failure reuses its files."""
@@ -164,7 +184,7 @@ class CatalogKeeper:
         async with self._appending:
             self._name = name
             self._is_whole = self._is_stale = False
-            self._size_bytes = 0
+            self._size_bytes = self._line_count = 0
             await self._in_thread(self._create)
         async for entries in self._pages():
             await self._append(catalog.encode_line(0, entry) for entry in entries)
@@ -180,11 +200,11 @@ class CatalogKeeper:
         manifest = self._context.manifest
         after = START
         while records := await manifest.described_records(after, PAGE_ROWS):
-            yield list(self._entries_of(Batch(Rows(records))))
+            yield list(self._entries_of([Batch(Rows(records))]))
             after = records[-1].key
         path = ""
         while places := await manifest.queries.places(path, PAGE_ROWS):
-            yield list(self._entries_of(Batch(places=places)))
+            yield list(self._entries_of([Batch(places=places)]))
             path = places[-1].path
 
     def close(self) -> None:

@@ -16,6 +16,7 @@ from protocol.values import NO_DIGEST, Record, RecordKey, State
 FILE = ".spore-verified"
 DIGEST_CHARACTERS = 12  # enough to distinguish versions; verification uses the whole hash
 NAME_BYTES_MAX = 255
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
 
 
 def remote_name(record: Record) -> str:
@@ -58,7 +59,7 @@ def note(record: Record) -> str:
     if record.state is not State.LIVE:
         gone = {"name": record.name, "hlc": record.hlc, "origin": record.origin, "removed": True}
         gone |= {"state": int(record.state), "meta": record.meta}  # they limit which versions it deletes
-        return json.dumps(gone, ensure_ascii=False, separators=(",", ":"))
+        return _ENCODER.encode(gone)
     facts = {
         "name": record.name,
         "size": record.size,
@@ -67,9 +68,9 @@ def note(record: Record) -> str:
         "hlc": record.hlc,
         "origin": record.origin,
         "mode": record.mode,
-        "meta": [list(pair) for pair in record.meta],
+        "meta": record.meta,
     }
-    return json.dumps(facts, ensure_ascii=False, separators=(",", ":"))
+    return _ENCODER.encode(facts)
 
 
 def noted(line: str) -> Record | None:

@@ -40,7 +40,7 @@ def dropped_entry(key: RecordKey) -> str:
 
 def file_entry(path: str, digest: Digest = NO_DIGEST) -> str:
     """State the content at a path below the root. `NO_DIGEST` means that the path no longer has any."""
-    return f"file {json.dumps([path, digest.hex()])}"
+    return f'file [{json.dumps(path)}, "{digest.hex()}"]'  # encoding a list takes several times as long
 
 
 def writer_entry(cluster: str, last_hlc: Hlc) -> str:

@@ -13,7 +13,7 @@ from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
-from protocol.events import Await, Declare, Inherit, Put, Remove, Withdrawn
+from protocol.events import Await, Declare, Inherit, Put, PutsAhead, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
 from protocol.names import (
     InvalidNameError,
@@ -83,6 +83,10 @@ class Acceptance:
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
+
+    def prefetch(self, puts: PutsAhead) -> None:
+        """Look up new files while they have no rows to decode. Their commits then keep the cache current."""
+        self.ctx.catalog.expect(puts.names, puts.digests, puts.paths, placed=puts.digests, shared=puts.digests)
 
     def put(self, put: Put) -> None:
         refusal = self._refusal(put)

@@ -133,7 +133,7 @@ class AuditRun:
 
     def _add_contents(self, digests: Collection[Digest]) -> None:
         catalog = self.ctx.catalog
-        catalog.expect(digests=digests)
+        catalog.expect(digests=digests, shared=digests)
         for digest in digests:
             for record in catalog.sharers(digest):
                 self.add(record, catalog.holdings(digest))

@@ -154,6 +154,9 @@ class MemoryCatalog:
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
         return _bounded({name: self.versions(name) for name in names})
 
+    def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
+        return _bounded({digest: self.sharers(digest) for digest in digests})
+
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         return _bounded({digest: self.statements(digest) for digest in digests})
 

@@ -59,6 +59,11 @@ _SHARERS = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE {same_digest('digest', '?1')} AND state = 0 "
     f"ORDER BY rowid LIMIT {SHARERS_MAX}"  # index order, so a digest with many records (empty files) reads no more
 )
+_SHARERS_AMONG = (
+    f"SELECT {RECORD_COLUMNS} FROM (VALUES %s) AS asked CROSS JOIN records WHERE records.rowid IN "
+    f"(SELECT r.rowid FROM records AS r WHERE {same_digest('r.digest', 'asked.column1')} AND r.state = 0 "
+    f"ORDER BY r.rowid LIMIT {SHARERS_MAX}) ORDER BY name, hlc, origin LIMIT %d"
+)
 _HOLDING = f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest = ? AND node = ? AND store = ?"
 _HOLDINGS = (
     f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest = ? AND present = 1 ORDER BY node, store LIMIT {HOLDERS_MAX}"
@@ -77,6 +82,7 @@ _STATEMENTS_OF = f"SELECT {HOLDING_COLUMNS} FROM holdings WHERE digest IN (%s) O
 _NAMES_BETWEEN = "SELECT 1 FROM records WHERE name BETWEEN ? AND ? LIMIT 1"
 _DIGESTS_BETWEEN = "SELECT 1 FROM holdings WHERE digest BETWEEN ? AND ? LIMIT 1"
 _PLACES_AMONG = f"SELECT {PLACE_COLUMNS} FROM places WHERE digest IN (%s) ORDER BY digest, path LIMIT %d"
+_STORED_AMONG = "SELECT column1 FROM (VALUES %s) WHERE EXISTS (SELECT 1 FROM places WHERE digest = column1) LIMIT %d"
 _PLACES_AT = f"SELECT {PLACE_COLUMNS} FROM places WHERE path IN (%s) LIMIT %d"
 _MEMBER = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node = ?"
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members ORDER BY node"
@@ -178,6 +184,9 @@ class ManifestReader:
             return dict.fromkeys(names, ())
         return self._grouped(_VERSIONS_OF, names, record_of, lambda record: record.name, VERSIONS_MAX)
 
+    def sharers_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Record, ...]] | None:
+        return self._grouped(_SHARERS_AMONG, digests, record_of, lambda record: record.digest, SHARERS_MAX)
+
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
         if not self._any_between(_DIGESTS_BETWEEN, digests):
             return dict.fromkeys(digests, ())
@@ -224,21 +233,21 @@ class ManifestReader:
         """Group rows by key, with at most `count_max` each; None if they exceed `MANY_ROWS_MAX` in all."""
         found: dict[Key, list[Value]] = {key: [] for key in keys}
         total = 0
-        for value in map(value_of, self._many(statement, keys)):
+        for value in map(value_of, self._many(statement, found)):
             found[key_of(value)].append(value)
             total += 1
         if total > MANY_ROWS_MAX:
             return None
         return {key: tuple(values[:count_max]) for key, values in found.items()}
 
-    def _many(self, statement: str, keys: Collection[Key]) -> Iterator[Row]:
-        """Yield the rows of many keys in batches, and stop at one row more than `MANY_ROWS_MAX`."""
+    def _many(self, statement: str, keys: Collection[Key], rows_max: int = MANY_ROWS_MAX) -> Iterator[Row]:
+        """Yield the rows of many keys in batches, and stop at one row more than `rows_max`."""
         waiting = list(keys)
-        left = MANY_ROWS_MAX + 1
+        left = rows_max + 1
         while waiting and left > 0:
             count = min(KEYS_PER_STATEMENT, 1 << (len(waiting).bit_length() - 1))
             part, waiting = waiting[:count], waiting[count:]
-            rows = self._rows(statement % (", ".join("?" * count), MANY_ROWS_MAX + 1), *part)
+            rows = self._rows(statement % (", ".join(["(?)"] * count), MANY_ROWS_MAX + 1), *part)
             yield from rows[:left]
             left -= len(rows)
 
@@ -256,8 +265,9 @@ class ManifestReader:
         """Return the recorded paths below a directory, relative to it. This is much faster than a lookup for each."""
         return {*json.loads(self._rows(_PLACED_IN, f"{folder}/", f"{folder}0")[0][0])}
 
-    def stores(self, digest: Digest) -> bool:
-        return bool(self._rows("SELECT 1 FROM places WHERE digest = ? LIMIT 1", digest))
+    def stored_among(self, digests: Collection[Digest]) -> set[Digest]:
+        """Return those of any number of digests that have a local file."""
+        return {row[0] for row in self._many(_STORED_AMONG, digests, len(digests))}
 
     def place(self, path: str) -> Place | None:
         rows = self._rows(_PLACE, path)

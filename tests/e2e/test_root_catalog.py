@@ -2,6 +2,8 @@
 
 import shutil
 
+import pytest
+
 from node.reader.catalog import CATALOG, journal_names
 from node.reader.store import Reader
 from protocol.values import State
@@ -33,3 +35,25 @@ def test_the_catalog_follows_deletions_and_returns_after_it_was_lost():
         shutil.rmtree(root / CATALOG)
         written(fleet, "a", "models/three.pt", b"three")
         describes("two.pt", "three.pt")
+
+
+@pytest.mark.soak
+def test_new_files_are_only_appended_and_outdated_lines_cause_a_rewrite():
+    folder = "/".join(["training", *["long" * 50] * 4])  # so that few files fill a journal
+    paths = [f"{folder}/{number}.npz" for number in range(800)]
+    with running({"a": {}, "b": {}}) as fleet:
+        roots = [node.root for node in fleet.nodes.values()]
+        fleet.until(lambda: all(map(journal_names, roots)), "both nodes have a journal")
+        first = list(map(journal_names, roots))
+
+        def write_all(version):
+            for path in paths:
+                written(fleet, "a", path, f"{version} {path}".encode())
+            fleet.spore("a", "safe", "--deadline", "100")
+
+        write_all(0)
+        fleet.until(lambda: all(len(Reader([root]).records) == len(paths) for root in roots), "all are described")
+        assert list(map(journal_names, roots)) == first
+        write_all(1)
+        write_all(2)
+        fleet.until(lambda: first[0][0] not in journal_names(roots[0]), "the journal is rewritten")

@@ -26,7 +26,7 @@ READER_MUTANTS: tuple[Mutant, ...] = (
         HEADING,
         "leaves existing data out of the catalog",
         _KEEPER,
-        "self._entries_of(Batch(Rows(records)))",
+        "self._entries_of([Batch(Rows(records))])",
         "()",
         _AGENTS,
     ),

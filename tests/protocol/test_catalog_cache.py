@@ -48,7 +48,7 @@ class Deaf:
 
 def questions(recent: CatalogCache) -> list[Callable[[], object]]:
     """Return each lookup separately, so that cached and uncached entries of different tables are mixed."""
-    asked: list[Callable[[], object]] = [lambda: None, lambda: recent.expect(NAMES, [D1, D2], PATHS)]
+    asked: list[Callable[[], object]] = [lambda: None, lambda: recent.expect(NAMES, [D1, D2], PATHS, shared=[D1, D2])]
     asked += [partial(recent.versions, name) for name in NAMES]
     asked += [partial(recent.place, path) for path in PATHS]
     for digest in (NO_DIGEST, D1, D2):
@@ -83,7 +83,7 @@ def test_the_cache_equals_the_manifest_after_any_history(
         assert [recent.record(key) for key in asked] == [manifest.record(key) for key in asked]
         kept = deepcopy(recent, {id(manifest): manifest})  # querying the original would fill it
         assert answers(kept) == answers(manifest)
-        kept.expect(NAMES, [D1, D2], PATHS)
+        kept.expect(NAMES, [D1, D2], PATHS, shared=[D1, D2])
         assert answers(kept) == answers(manifest)
 
 

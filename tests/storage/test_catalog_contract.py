@@ -195,6 +195,7 @@ def test_sharers_are_live_in_key_order_and_bounded(tell: Tell) -> None:
         found = actor.catalog.sharers(D1)
         assert len(found) == SHARERS_MAX
         assert found == tuple(version for version in many if version in found)
+        assert actor.catalog.sharers_among([D1, D2, D1]) == {D1: found, D2: actor.catalog.sharers(D2)}
 
     tell(body)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import storage.mounts
-from protocol.catalog import SHARERS_MAX
+from protocol.catalog import MANY_ROWS_MAX, SHARERS_MAX
 from protocol.errors import Code
 from protocol.replication.conflicts import UNTIL
 from protocol.values import CONFLICT_OF, Batch, Rows, State
@@ -299,3 +299,15 @@ def test_every_rebuild_keeps_its_own_damaged_file(tmp_path: Path) -> None:
     assert rebuild(path) is None
     assert rebuild(path) == tmp_path / "manifest.db.damaged-1"
     assert rebuild(path) == tmp_path / "manifest.db.damaged-2"
+
+
+def test_stored_digests_are_found_beyond_the_row_limit_of_other_lookups(tmp_path: Path) -> None:
+    digests = [number.to_bytes(32) for number in range(1, MANY_ROWS_MAX + 10)]
+    places = tuple(replace(place(digest.hex()), digest=digest) for digest in digests)
+
+    async def body() -> None:
+        async with opened(tmp_path) as manifest:
+            await manifest.apply([Batch(places=places)])
+            assert manifest.stored_among([D1, *digests]) == set(digests)
+
+    asyncio.run(body())

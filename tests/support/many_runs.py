@@ -35,7 +35,7 @@ async def _multiply(nodes, run, numbers, apart_ms, guest):
         holder = manifests[0]
         known = [record async for rows in holder.rows_pages() for record in rows.records]
         records = [record for record in known if {run, guest} & {*record.name.split("/")}]
-        stored = sorted((each for each in records if holder.stores(each.digest)), key=lambda each: is_index(each.name))
+        stored = sorted((each for each in records if holder.places(each.digest)), key=lambda each: is_index(each.name))
         contents = {each.digest: (nodes[0].root / holder.places(each.digest)[0].path).read_bytes() for each in stored}
         batches = {node.name: [] for node in nodes}
         for number in numbers:
