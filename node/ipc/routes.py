@@ -905,7 +905,7 @@ READING: Mapping[str, str] = {
     **dict.fromkeys(("get", "here", "files", "contents", "where", "versions", "snapshots", "wait", "outside"), "name"),
     **dict.fromkeys(("rm", "hold", "rollback", "plan", "pin", "broadcast", "delivery", "read"), "name"),
     **dict.fromkeys(("latest", "ls", "browse", "find", "counts", "expire", "age", "sync"), "glob"),
-    **dict.fromkeys(("risk", "drain", "remove", "missing"), ""),
-    "matching": "pattern",
+    **dict.fromkeys(("risk", "drain", "remove", "missing", "adopt_records", "rm_listed", "erase"), ""),
+    **dict.fromkeys(("matching", "undelete"), "pattern"),
     "resolve": "text",
 }
