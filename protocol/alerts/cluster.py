@@ -6,7 +6,9 @@ from collections.abc import Collection, Sequence
 
 from protocol.alerts.records import EXPIRES, LAGGING, UNDELIVERED, UNREADABLE, NodeReport, stated_problems
 from protocol.alerts.values import Event, Key, Observation, Thresholds, duration
+from protocol.clock import age_ms
 from protocol.gossip.members import Membership
+from protocol.gossip.routine_rows import RECENT_MS
 from protocol.names import RESERVED_KIND, called, is_composite
 from protocol.streams.output import is_output
 from protocol.streams.view import StreamView
@@ -52,7 +54,9 @@ def has_no_live_copy(view: StreamView, record: Record) -> bool:
     if view.copies_made(record):
         return True
     writer = members.own if record.origin == ctx.node else members.row(record.origin)
-    may_upload = writer is not None and members.is_alive(record.origin) and writer.at_risk_count > 0
+    kind = ctx.kind(record.name)
+    may_be_batched = kind is not None and kind.namespace == "node" and age_ms(record.hlc, ctx.now_ms) < RECENT_MS
+    may_upload = writer is not None and members.is_alive(record.origin) and (writer.at_risk_count or may_be_batched)
     return not may_upload and not is_composite(record.name)
 
 
