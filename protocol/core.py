@@ -138,10 +138,7 @@ class NodeCore:
         self._build_maintenance()
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
-        custody = Custody(self.streams, self.rumors, self.acceptance.declare)
-        self.guests = Gateway(
-            custody, self.inbound, self.capabilities, self.walks, self._on_confirm, self.shutdown.on_farewell
-        )
+        self._build_gateway()
         self._link_to_later_components()
         self._number_transfers()
         self._unrestored: list[Entry] = []  # at most what the WAL holds
@@ -157,6 +154,13 @@ class NodeCore:
             self.ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond, self.interest
         )
         self.read_barrier = ReadBarrier(self.rumors)
+
+    def _build_gateway(self) -> None:
+        custody = Custody(self.streams, self.rumors, self.acceptance.declare)
+        on_farewell = self.shutdown.on_farewell
+        self.guests = Gateway(
+            custody, self.inbound, self.capabilities, self.walks, self.read_barrier, self._on_confirm, on_farewell
+        )
 
     def _build_maintenance(self) -> None:
         self.temporary_names = TemporaryNames(self.streams, self.acceptance, self.capabilities)

@@ -8,7 +8,9 @@ commits its deferred rows. Further reads need only that commit for as long as th
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from protocol.effects import Answer, SetTimer
 from protocol.events import Refresh
@@ -23,6 +25,8 @@ RENEW_MS = HURRY_MS - ANSWERS_MS_MAX  # a steady reader floods again before any 
 IDLE_MS = 3 * PAUSE_MS  # the first rows after a pause are never delayed, so no batch exists after this much silence
 REMEMBERED_MS = 60_000  # a session ends before it delays a duplicate for this long
 FLOODS_MAX = 10_000  # remembered at once; a further one is answered without being forwarded
+
+Read = Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -41,18 +45,23 @@ class ReadBarrier:
         self._floods: dict[Hurry, Flood] = {}  # the oldest first
         self._own = Hurry(self.ctx.node, -HURRY_MS)  # this node's last flood; its number is the time of its start
         self._is_flooding = False
-        self._requests: list[int] = []  # the reads that wait for that flood
+        self._reads: list[Read] = []  # those that wait for that flood
 
     def is_needed(self, now_ms: int) -> bool:
         """Whether any node may have routine rows that this node has not committed."""
         return now_ms - self.rumors.batches.last_row_ms < IDLE_MS
 
     def on_refresh(self, event: Refresh) -> None:
+        answer = partial(self.ctx.emit, Answer(event.request))
         if event.local:
-            self._commit_for([event.request])
-            return
+            self._commit_for([answer])
+        else:
+            self.after_batches(answer)
+
+    def after_batches(self, read: Read) -> None:
+        """Call `read` once the rows in the fleet's batches are committed here."""
         self.rumors.batches.note_reader()
-        self._requests.append(event.request)
+        self._reads.append(read)
         self.flood()
         if not self._is_flooding:
             self.finish()
@@ -99,16 +108,16 @@ class ReadBarrier:
     def finish(self) -> None:
         """End the wait for the fleet's answers."""
         self._is_flooding = False
-        if self._requests:
-            self._commit_for(self._requests)
-            self._requests = []
+        if self._reads:
+            self._commit_for(self._reads)
+            self._reads = []
 
-    def _commit_for(self, requests: list[int]) -> None:
+    def _commit_for(self, reads: list[Read]) -> None:
         """Commit the deferred rows, and then answer the reads. They proceed even if the disk takes no writes."""
 
         def answer(error: str = "") -> None:
-            for request in requests:
-                self.ctx.emit(Answer(request))
+            for read in reads:
+                read()
 
         self.rumors.commit_deferred()
         if self.ctx.is_committing(self.ctx.last_commit):

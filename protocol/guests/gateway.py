@@ -23,6 +23,7 @@ from protocol.clock import stamp_ms
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import GuestUp
 from protocol.gossip.capabilities import GUESTS, Capabilities
+from protocol.gossip.read_barrier import ReadBarrier
 from protocol.gossip.rumors import pages
 from protocol.guests import records as stream_records
 from protocol.guests.custody import Custody, is_guarded
@@ -88,12 +89,14 @@ class Gateway:
         inbound: Inbound,
         capabilities: Capabilities,
         walks: Walks,
+        read_barrier: ReadBarrier,
         on_confirm: Callable[[NodeId, m.Confirm], None],
         on_farewell: Callable[[NodeId, m.Farewell], None],
     ) -> None:
         self.custody, self.rumors = custody, custody.rumors
         self.ctx, self.members = self.rumors.ctx, self.rumors.members
         self.inbound, self.capabilities, self.walks = inbound, capabilities, walks
+        self.read_barrier = read_barrier
         self.quotas = Quotas(self.ctx, self.members, walks)
         self.sessions: dict[NodeId, Guest] = {}
         self._confirm, self._farewell = on_confirm, on_farewell
@@ -334,6 +337,12 @@ class Gateway:
             guest.listing = Walk(prefixes, partial(self._send_page, guest))
             self._send(guest, Rows(members=self.ctx.catalog.members()))
             self._send_claims(guest, self._claims().values())
+            if not message.runs and self.read_barrier.is_needed(self.ctx.now_ms):
+                self.read_barrier.after_batches(partial(self._continue_listing, guest))
+                return
+        self._continue_listing(guest)
+
+    def _continue_listing(self, guest: Guest) -> None:
         if guest.listing is not None:
             guest.held_back = self.rumors.anti_entropy.is_catching_up()
             if not guest.held_back:
@@ -405,7 +414,7 @@ class Gateway:
                 self.members.guest_down(guest.node)
                 self.ctx.emit(f.Hangup(guest.node, f"the name {guest.node} now belongs to a member"))
             elif guest.held_back:
-                self._on_scope_wanted(guest, m.ScopeWanted(first=False))
+                self._continue_listing(guest)
             if guest.follows:
                 self._send_claims(guest, changed)
 

@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 
 from protocol import events as e
+from protocol.alerts.cluster import has_no_live_copy
 from protocol.fleet import DEFAULT_KINDS, Fleet, Host, Routing
 from protocol.gossip.capabilities import GUESTS, STREAMS
+from protocol.scope import GuestScope
 from simulations.checks.oracle import Request
 from simulations.workloads.options import Options, with_writes
 from simulations.workloads.script import Write
@@ -20,7 +22,7 @@ HOPS_MS = 800  # an urgent row crosses this fleet in less
 class BusyFleet:
     """Four players that never pause, four trainers, and four hosts that store nothing."""
 
-    def __init__(self, seed=1):
+    def __init__(self, seed=1, guests=0):
         hosts = {}
         for prefix, role in ROLES.items():
             for number in range(4):
@@ -28,7 +30,7 @@ class BusyFleet:
                 host = Host(name, f"{name}:7946", f"p{number}", role=role)
                 hosts[name] = replace(host, excluded=prefix == "other", ephemeral=prefix == "player")
         kinds = (replace(DEFAULT_KINDS[0], roles=("training",)), *DEFAULT_KINDS[1:])
-        options = Options(len(hosts), 3_600_000, what_if=True, first_write_ms=6_000)
+        options = Options(len(hosts), 3_600_000, what_if=True, first_write_ms=6_000, guests=guests)
         options = with_writes(options, (Write("player*", "game", 20_000, 2_000, "database", 0),))
         self.world = World(options, Fleet("simulated", Routing(), kinds, hosts), seed)
         self.nodes = self.world.nodes
@@ -106,12 +108,34 @@ def test_a_read_ends_although_a_machine_has_just_vanished():
     assert fleet.sees_durable("other0", game)
 
 
+def test_a_guests_first_listing_has_what_was_confirmed_before_it():
+    fleet = BusyFleet(guests=1)
+    (guest,) = fleet.world.guests.values()
+    guest.crash(power=False)
+    guest.scope = GuestScope(("game/*",), (), 0, "token0")
+    fleet.run(8_000)
+    game = fleet.confirm("player0", GAME)
+    guest.start()
+    fleet.until(lambda: guest.core.streams.level_with(0))
+    assert guest.disk.catalog.record(game.key) == game
+
+
 def test_a_model_reaches_every_node_at_once_and_never_before_an_earlier_game():
     fleet = BusyFleet()
     game = fleet.put("player0", GAME)
     model = fleet.put("player0", "model/models/best.pth")
     fleet.run(HOPS_MS)
     assert all(fleet.has(node, model) and fleet.has(node, game) for node in fleet.nodes)
+
+
+def test_a_game_whose_copies_are_in_the_next_batch_is_not_taken_for_lost():
+    fleet = BusyFleet()
+    game = fleet.put("player0", GAME)
+    fleet.nodes["player0"].handle(e.Declare(0, "spore/clock/player0", ()))  # an urgent row ends each batch
+    fleet.run(3_000)
+    assert fleet.has("other0", game)
+    assert not fleet.holders("other0", game)
+    assert not has_no_live_copy(fleet.nodes["other0"].core.streams, game)
 
 
 def test_a_deletion_reaches_every_node_at_once():
