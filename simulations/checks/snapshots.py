@@ -115,7 +115,8 @@ class SnapshotRules:
         """Whether a manifest has no copy of a replaced machine's last replicated snapshot, or of a later one."""
         epoch = position_of(head.name).epoch
         line = (each for each in self.snapshots[head.name].lineage() if each.position.epoch == epoch)
-        last = next((each for each in line if self._was_replicated(each, head)), None)
+        former_store = self.oracle.written_on(head)
+        last = next((each for each in line if self._was_replicated(each, head, former_store)), None)
         if last is None or last.released or not all(map(self.oracle.elsewhere, last.digests)):
             return False
         later = (each for each in self.snapshots.values() if last in each.lineage())
@@ -155,8 +156,10 @@ class SnapshotRules:
         is_known = any(retirement is not None and retirement.lists(snapshot.position.number) for retirement in known)
         return oracle.superseded(index) and not is_known and self._was_replicated(snapshot, index)
 
-    def _was_replicated(self, snapshot: TrueSnapshot, like: Record) -> bool:
-        oracle, own = self.oracle, self.oracle.stores[snapshot.writer]
+    def _was_replicated(self, snapshot: TrueSnapshot, like: Record, own: StoreDisk | None = None) -> bool:
+        """Whether a snapshot has had its copies outside `own`, which is by default its writer's current store."""
+        oracle = self.oracle
+        own = own or oracle.stores[snapshot.writer]
         others = [store for store in oracle.distinct_stores() if store is not own]
         counts = ((digest, sum(digest in store.held_since for store in others)) for digest in snapshot.digests)
         index = next(iter(oracle.by_name.get(snapshot.name, {}).values()), like)
