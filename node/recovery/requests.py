@@ -75,6 +75,9 @@ class StoreRequests:
             raise ApiError(f"{command} needs an agent", code=Code.INVALID_REQUEST)
         return handler
 
+    async def refresh(self, pattern: str) -> None:
+        """Do nothing, because a stored root has no fleet."""
+
     def record_name(self, name: str) -> str:
         return name
 
