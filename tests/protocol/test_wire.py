@@ -119,7 +119,6 @@ FROZEN = {
     "scope wanted": "94012dc3c3",
     "scope page": "93012ec3",
     "hurry": "95012fa16107c3",
-    "routine rows": "970102909090c2c3",
     "goodbye": "930108af6e6f7468696e67206174207269736b",
 }
 
@@ -277,3 +276,9 @@ def test_a_reason_longer_than_the_bound_is_clipped_by_its_sender() -> None:
         m.Goodbye(long),
     ):
         assert wire.decode(wire.encode(message)) != message
+
+
+def test_a_batch_says_so_in_a_field_that_older_nodes_ignore() -> None:
+    batch = m.RowsMessage(Rows(), routine=True)
+    assert encode(batch).hex() == "970102909090c2c3"
+    assert decode(encode(batch)) == batch

@@ -72,7 +72,6 @@ MESSAGES: dict[str, m.Message] = {
     "scope wanted": m.ScopeWanted(first=True, follow=True),
     "scope page": m.ScopePage(more=True),
     "hurry": m.Hurry("a", 7, answer=True),
-    "routine rows": m.RowsMessage(Rows(), routine=True),
 }
 
 
