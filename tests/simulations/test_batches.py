@@ -187,3 +187,15 @@ def test_a_comparison_that_finds_only_batches_leaves_a_node_up_to_date():
     for _ in range(4):
         fleet.run(20_000)
         fleet.until(other.core.streams.is_up_to_date, 3_000)
+
+
+def test_a_snapshot_is_offered_to_another_trainer_while_a_holder_hangs():
+    fleet = BusyFleet()
+    player = fleet.nodes["player0"].core
+    fleet.until(lambda: any(len(pending.asked) == 2 for pending in player.backlog.open.values()))
+    (pending,) = player.backlog.open.values()
+    targets = pending.asked
+    for node in targets:
+        fleet.nodes[node].stall(20_000, clock_too=False)
+    fleet.run(3_500)
+    assert fleet.holders("player0", pending.record) - {"player0", *targets}
