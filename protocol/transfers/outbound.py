@@ -62,7 +62,6 @@ TAKE_MS_MAX = 30_000  # an offer unanswered for this long was lost
 PULL_MS_MAX = 60_000  # a receiver that reports no progress for this long has stopped downloading
 RECEIPT_MS_MAX = 120_000  # from the last byte to the receipt: fsync of a large file on a slow disk
 RECEIPT_DUE_MS = 5_000  # from a gossiped holding to its receipt, which is sent first
-HEDGE_MS = 1_500  # a small upload takes a few round trips and two syncs
 BUSY_MS = 500  # a busy receiver is asked again after this
 REFUSED_MS = 10_000  # any other refusal or failure
 NO_SPACE_MS, NO_SPACE_STEP_MS = 1_000, 200  # a part that lacks space is retried soon at first: history makes space
@@ -160,14 +159,6 @@ class Outbound:
         self._ask_targets(pending)
         if not needs_all:
             self._ask_holders(pending, self.backlog.awaited_holders(pending, pending.asked))
-            self._hedge(pending, part_holders)
-
-    def _hedge(self, pending: PendingReplication, part_holders: list[NodeId]) -> None:
-        """Offer a late snapshot to one more holder of its parts, because a target may have vanished unnoticed."""
-        if self.ctx.now_ms - pending.since_ms < HEDGE_MS:
-            self._unplanned[pending.record.key] = None  # the next tick checks again
-        elif len(pending.asked) + len(pending.receipts) <= self.ctx.min_copies(pending.record):
-            self._ask_holders(pending, [node for node in part_holders if node not in pending.asked][:1])
 
     def _ask_targets(self, pending: PendingReplication) -> None:
         """Queue offers to the best-ranked stores, until the receipts and the open offers would be enough."""

@@ -189,7 +189,7 @@ def test_a_comparison_that_finds_only_batches_leaves_a_node_up_to_date():
         fleet.until(other.core.streams.is_up_to_date, 3_000)
 
 
-def test_a_snapshot_is_offered_to_another_trainer_while_a_holder_hangs():
+def test_another_trainer_fetches_a_snapshot_while_its_holders_hang():
     fleet = BusyFleet()
     player = fleet.nodes["player0"].core
     fleet.until(lambda: any(len(pending.asked) == 2 for pending in player.backlog.open.values()))
