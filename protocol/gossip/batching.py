@@ -21,7 +21,8 @@ from protocol.gossip.members import Membership
 from protocol.values import Holding, HoldingKey, NodeId, Record, RecordKey, Rows, newer
 
 FORWARD = "batch"  # the token of the timer that ends the pause between two messages
-BURST_MAX = 12  # arrivals of routine rows that are handled at once after a pause: about those of one artifact
+BURST_MAX = 12  # arrivals of routine rows that are forwarded at once after a pause: about those of one artifact
+BURST_MS = 1_000  # a node that does not want their content commits those together, after this long
 PAUSE_MS = 5_000  # after this long without a routine row, the node commits the deferred ones and stops batching
 CROSSING_MS = 3_000  # the pauses of all hops together, for a row that crosses the fleet
 WANTED_MS = 2_000
@@ -119,10 +120,13 @@ class Batches:
                 self._holdings[holding.key] = holding
 
     def is_commit_due(self) -> bool:
-        if not self.is_active or self.has_follower or len(self._records) + len(self._holdings) >= DEFERRED_ROWS_MAX:
+        if self.has_follower or len(self._records) + len(self._holdings) >= DEFERRED_ROWS_MAX:
             return True
         delay_ms = min(DEFERRED_MS_MAX, INTERVAL_SHARE * 1000 * self.ctx.routing.gossip_interval_seconds)
-        if self.is_wanted or self.ctx.now_ms < self._reader_until_ms:
+        is_needed = self.is_wanted or self.ctx.now_ms < self._reader_until_ms
+        if not self.is_active:
+            delay_ms = 0 if is_needed else BURST_MS
+        elif is_needed:
             delay_ms = min(delay_ms, WANTED_MS)
         return self.ctx.now_ms - self._first_deferred_ms >= delay_ms
 

@@ -86,7 +86,7 @@ class Rumors:
             for peer in filter(self.members.connect, self.members.root_peers()):
                 self._send(rows, peer, routine=True)
         else:
-            self.commit_deferred()
+            self._commit_ahead_of(rows)
             self._outbox.append((rows, knowing))
         self.heard(rows, False)
 
@@ -163,6 +163,11 @@ class Rumors:
     def commit_deferred(self) -> None:
         self._commit_routine(self.batches.take_deferred())
 
+    def _commit_ahead_of(self, urgent: Rows) -> None:
+        """Commit the deferred rows, except for member rows alone: those depend on none, and change often under load."""
+        if urgent.records or urgent.holdings:
+            self.commit_deferred()
+
     def _commit_routine(self, rows: Rows) -> None:
         """Commit the rows that are still new: an offer may have brought a record, or retention may drop it by now."""
         new = self._new_among(rows) if rows else rows
@@ -170,7 +175,7 @@ class Rumors:
             self.ctx.commit(Batch(new), lambda: self._apply(new, backlog=False))
 
     def _commit_urgent(self, peer: NodeId, new: Rows, backlog: bool) -> None:
-        self.commit_deferred()
+        self._commit_ahead_of(new)
         self.anti_entropy.changed()
         if backlog:
             self.anti_entropy.on_backlog_page()
