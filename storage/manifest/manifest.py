@@ -57,12 +57,12 @@ PAGE_ROWS_MAX = 1_000  # rows converted at once on the event loop: a few millise
 Page = tuple[tuple[Record, tuple[Holding, ...]], ...]
 START = ("", -1, "")  # sorts before every record key
 
+# The caller sorts the result. SQLite would write a copy of each record per holding to a temporary file.
 _SCAN = (
     f"WITH page AS (SELECT {RECORD_COLUMNS} FROM records WHERE (name, hlc, origin) > (?, ?, ?) "
     "ORDER BY name, hlc, origin LIMIT ?) "
     "SELECT page.*, held.digest, held.node, held.store, held.seq, held.present FROM page "
-    "LEFT JOIN holdings AS held ON held.digest = page.digest AND held.present = 1 "
-    "ORDER BY page.name, page.hlc, page.origin, held.node, held.store"
+    "LEFT JOIN holdings AS held ON held.digest = page.digest AND held.present = 1"
 )
 _RECORD_PAGE = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE (name, hlc, origin) > (?, ?, ?) ORDER BY name, hlc, origin LIMIT ?"
@@ -207,15 +207,15 @@ class Manifest(ManifestReader):
         Begin with `START`. Raises `ManifestFailedError` if the file cannot be read.
         """
         rows = await self._all(_SCAN, (*after, limit + 1))
-        page: list[tuple[Record, list[Holding]]] = []
-        key: Row | None = None
+        by_key: dict[Row, tuple[Record, list[Holding]]] = {}
         for row in rows:
-            if row[:3] != key:
-                key = row[:3]
-                page.append((record_of(row[:RECORD_WIDTH]), []))
+            key = row[:3]
+            if key not in by_key:
+                by_key[key] = (record_of(row[:RECORD_WIDTH]), [])
             if row[RECORD_WIDTH] is not None:
-                page[-1][1].append(holding_of(row[RECORD_WIDTH:]))
-        return tuple((record, tuple(holdings)) for record, holdings in page[:limit]), len(page) <= limit
+                by_key[key][1].append(holding_of(row[RECORD_WIDTH:]))
+        page = [by_key[key] for key in sorted(by_key)[:limit]]
+        return tuple((record, tuple(sorted(holdings))) for record, holdings in page), len(by_key) <= limit
 
     async def described_records(self, after: tuple[str, int, str], limit: int) -> tuple[Record, ...]:
         """Return a page of records for the root's catalog. It leaves out the files that only other nodes store."""
