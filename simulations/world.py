@@ -288,7 +288,7 @@ class World:
         """Check the traffic since `before`. Returns False if nodes wrote rows, and it must be measured again."""
         now = self._totals()
         problem = self.inspection.traffic(now.sent_bytes - before.sent_bytes, now.at_ms - before.at_ms)
-        if problem is None or self.verdict.offers_in_vain() or self.convergence.obstacles():
+        if problem is None or self.verdict.offers_in_vain():
             return True
         if now.row_count != before.row_count and not is_last:
             return False
