@@ -49,11 +49,11 @@ def _smaller(case: Case) -> Iterator[Case]:
         half = len(active) // 2
         parts = [(), active[:half], active[half:], *(active[:i] + active[i + 1 :] for i in range(len(active)))]
         yield from (replace(case, faults=part) for part in dict.fromkeys(parts) if len(part) < len(active))
-    seconds = options.busy_ms // 1000
+    seconds = case.seconds or options.busy_ms // 1000  # a late fault may keep the run longer than it was asked to be
     if seconds > 4:
         yield replace(case, seconds=seconds // 2)
         yield replace(case, seconds=seconds * 3 // 4)
-    if options.operations > 2:
+    if options.operations > 2 and not case.writes:
         yield replace(case, operations=options.operations // 2)
         yield replace(case, operations=options.operations * 3 // 4)
 

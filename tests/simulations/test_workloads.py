@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -16,6 +17,8 @@ from node.cli.app import spore
 from node.cli.workload import read_write
 from node.live import capture, pacing, pruner, resets
 from protocol.replication.policy import Policy
+from simulations import Case, Request, run_case
+from simulations.shrink import shrink
 from simulations.workloads import live_file
 from simulations.workloads.script import FORMS, InvalidCaseError, Write
 
@@ -107,6 +110,14 @@ def test_late_convergence_fails_and_the_printed_command_repeats_it(tmp_path: Pat
     assert report["converged_seconds"] > 15
     again = CliRunner().invoke(spore, [*shlex.split(report["reproduce"])[1:], "--json"])
     assert json.loads(again.stdout) == report
+
+
+def test_a_shrunk_workload_is_a_valid_command() -> None:
+    case = Case("rehearsal", nodes=3, seconds=8, requests=(Request("kill", "*-01:8"),))
+    case = replace(case, writes=(read_write("*:game:1kB:5s"),))
+    failed = replace(run_case(case), violations=("broken",))
+    smallest, _ = shrink(case, failed, lambda _: failed)
+    assert smallest == replace(case, seconds=4)  # --write excludes --operations
 
 
 def test_a_missing_delivery_without_an_obstacle_is_a_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
