@@ -27,6 +27,7 @@ class WrittenFile:
     kind: Kind
     states: list[FileState] = field(default_factory=list)
     unsaved_ms: list[int] = field(default_factory=list)  # the times of the writes that are in no state yet
+    is_live: bool = False  # a database or a log
     is_refused: bool = False  # its last snapshot did not fit on the disk
 
     def save(self, digests: tuple[Digest, ...], writes: int) -> None:

@@ -67,6 +67,7 @@ class Streams:
         self.random = random
         self.nodes = nodes
         self.fault_state = FaultState()
+        self.relays: list[NodeId] = []
         self.payload_bytes = 0
         self.uplinks: Uplinks | None = None  # simulates rate limits and priorities; if None, bandwidth is shared evenly
         self._sending: dict[NodeId, int] = {}  # steps that each node is sending now
@@ -237,16 +238,28 @@ class Streams:
         if node.lives(life):
             node.later(latency_ms, then, *arguments)
 
+    def _relay(self, receiver: NodeId, source: NodeId, holders: tuple[NodeId, ...]) -> NodeId | None:
+        """Return a relay that both ends can dial, if neither the receiver nor any holder has an address."""
+        network = self.network
+        if {receiver, *holders} <= network.fault_state.deaf.keys():
+            for name in self.relays:
+                if self.nodes[name].up and network.dialable(receiver, name) and network.dialable(source, name):
+                    return name
+        return None
+
     def _fetched(self, node: SimNode, effect: Fetch, source: NodeId, sources: list[NodeId], asked: Asked) -> None:
         record = effect.record
-        cut = not self.gets_through(node.name, source)
+        server = self._relay(node.name, source, effect.sources) or source
+        cut = not self.gets_through(node.name, server)
         lies = self.lies(self.nodes[source], record.digest)
         if lies:
             node.count_hit("wrong_bytes")
         if cut or lies or not self.nodes[source].reads(record.digest):
             self._from_next(node, effect, sources)
             return
-        self._count(self.nodes[source], node, asked.size_bytes)
+        if server != source:
+            self._count(self.nodes[source], self.nodes[server], asked.size_bytes)
+        self._count(self.nodes[server], node, asked.size_bytes)
         if not self.deltas.take(node, self.nodes[source], record, asked):
             self._from_next(node, effect, [source, *sources])
         elif node.blobstore.write(record, _whole(record)):

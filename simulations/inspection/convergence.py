@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from protocol.errors import Code, Reason
-from protocol.values import NodeId, Record
+from protocol.values import Digest, NodeId, Record
 from simulations.checks import retention
 from simulations.checks.delivery import WrittenFile
 from simulations.fakes.environment import Environment
@@ -62,7 +62,9 @@ class Convergence:
                 yield from self._undelivered(record, file)
 
     def _unaccepted(self, file: WrittenFile) -> Iterator[Reason]:
-        is_accepted = all(self.oracle.promised(state.digests[-1]) for state in file.states[-1:])
+        """Check a surviving writer's newest state. It must store the unreadable parts of a live file again."""
+        is_stored = self._is_readable if file.is_live else self.oracle.promised
+        is_accepted = all(is_stored(digest) for state in file.states[-1:] for digest in state.digests)
         if is_accepted and not (file.unsaved_ms or file.is_refused):
             return
         if file.is_refused or not self.nodes[file.origin].blobstore.local_space():
@@ -114,10 +116,13 @@ class Convergence:
 
     def _delay(self, record: Record, shortfall: str) -> Reason:
         """Return a shortfall that a host has space for. It lasts only if no running node can read the content."""
-        living = (node for node in self.nodes.values() if node.up)
-        if any(node.store.holds(record.digest) or node.disk.inline(record.digest) for node in living):
+        if self._is_readable(record.digest):
             return Reason(Code.IN_PROGRESS, shortfall)
         return Reason(Code.HOLDERS_DOWN, f"data of {record.origin} is only on a shared root whose hosts were destroyed")
+
+    def _is_readable(self, digest: Digest) -> bool:
+        living = (node for node in self.nodes.values() if node.up)
+        return any(node.store.holds(digest) or node.disk.inline(digest) for node in living)
 
     def _refusal(self, node: SimNode, record: Record) -> str:
         """Return why a host cannot store a copy, or nothing if it can."""

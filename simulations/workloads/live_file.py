@@ -46,6 +46,7 @@ class LiveFile:
     def __init__(self, node: SimNode, name: str, file: WrittenFile, is_log: bool, random: Random) -> None:
         self.node = node
         self.file = file
+        file.is_live = True
         self.is_log = is_log
         self.random = random
         self.size = 0

@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 
 from node.cli.app import spore
 from node.cli.workload import read_write
+from node.config import load_fleet
 from node.live import capture, pacing, pruner, resets
 from protocol.replication.policy import Policy
 from simulations import Case, Request, run_case
@@ -63,6 +64,21 @@ def test_a_partition_shows_in_the_lag_and_is_not_cut_short(tmp_path: Path) -> No
     report = report_of(tmp_path, "--write p:game:20kB:3s --seconds 6 --partition p|t*:5-30")
     assert report["converged"]
     assert all(lag["max_seconds"] > 20 and not lag["missing"] for lag in report["lags"])
+
+
+def test_hosts_without_an_address_converge_through_a_relay(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {name: {"address": None} for name in ("p", "t2", "t3")}
+    report = report_of(tmp_path, GAMES, t1={"excluded": True}, **settings)
+    assert (report["converged"], report["violations"]) == (True, [])
+    relay = report["hosts"][1]
+    assert relay["sent_bytes"] == relay["received_bytes"] > relay["disk_bytes"]
+
+
+def test_the_run_waits_for_a_writer_to_replace_the_parts_of_its_destroyed_holders() -> None:
+    fleet = load_fleet(Path(__file__).parents[2] / "distributed_hosts.yaml")
+    writes = (read_write("role=selfplay:game:20kB:5s"),)
+    report = run_case(Case("rehearsal", fleet=fleet, requests=(Request("kill", "role=training:15"),), writes=writes))
+    assert (report.converged, report.obstacles, report.violations) == (True, (), ())
 
 
 def test_a_database_is_compacted_and_pruned(tmp_path: Path) -> None:
