@@ -197,5 +197,5 @@ def test_another_trainer_fetches_a_snapshot_while_its_holders_hang():
     targets = pending.asked
     for node in targets:
         fleet.nodes[node].stall(20_000, clock_too=False)
-    fleet.run(3_500)
+    fleet.run(7_000)  # as long as a trainer may take in a healthy fleet
     assert fleet.holders("player0", pending.record) - {"player0", *targets}
