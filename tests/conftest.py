@@ -3,6 +3,7 @@
 import fcntl
 import gc
 import os
+import shutil
 import signal
 import sys
 from contextlib import suppress
@@ -15,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from node.demo import local_fleet
 from node.demo.local_fleet import LocalFleet
 from node.host.fast_start import YOUNG_OBJECTS_MAX
+from node.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
 from tests import tiers
 from tests.support import agents, forkserver, released, temp_disk
 from tests.support.paths import ROOT
@@ -161,3 +163,16 @@ def own_ports() -> None:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     local_fleet._ports = (port for port in local_fleet._all_ports() if port % workers == worker)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def without_leftover_states(tmp_path_factory):
+    """Delete the state directories of this session's mirrors and downloads, which are outside `tmp_path`."""
+    yield
+    top = tmp_path_factory.getbasetemp()
+    for root in roots_of(str(top)):
+        for state, destination in states_in(root):
+            if Path(destination).is_relative_to(top):
+                with suppress(OSError):
+                    Path(root, read_entry(state, IDENTITY)).unlink()
+                shutil.rmtree(state, ignore_errors=True)

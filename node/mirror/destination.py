@@ -48,6 +48,7 @@ class DestinationSync:
         self.tree, self.address = tree, address
         self._typed, self._options, self._connect = typed, options, connect
         self.path = address.path  # replaced by the real path once the remote endpoint has resolved it
+        self.state_directory = ""  # an older release does not report it
         self.state, self.why = "connecting", NO_REASON
         self.outcome = Outcome({}, {}, {})  # accumulated over all batches; a live mirror keeps no `changes`
         self.sender: Sender | None = None
@@ -116,6 +117,7 @@ class DestinationSync:
             with self._connect(self.address) as channel:
                 opened = channel.open(request | self._options._asdict())
                 self.path = opened["path"]
+                self.state_directory = opened.get("state", "")
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"the destination {self.path} is the source itself, or is inside it")
                 # otherwise two mirrors would keep taking over from each other
@@ -193,6 +195,7 @@ class DestinationSync:
             "source": self.tree.path,
             "host": self.address.host,
             "path": self.path,
+            "state_directory": self.state_directory,
             "state": "paused" if self._paused and state != "sending" else state,
             "why": why,
             "files": len(self.tree.entries),

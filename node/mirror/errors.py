@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
-from node.mirror.endpoint.commit import DATABASE_IN_USE
+from node.mirror.endpoint.commit import APPENDED_THERE, DATABASE_IN_USE, OPEN_THERE
+from node.mirror.endpoint.fetched import FETCHED
 from node.mirror.endpoint.receiver import KEPT_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
 from node.mirror.endpoint.staging import DAMAGED
@@ -12,8 +13,8 @@ from protocol.errors import Code, Reason, SporeError, code_of
 # The endpoint protocol carries only the text of the reason why a path was skipped.
 _SKIP_CODES = {
     **dict.fromkeys((BEING_WRITTEN, DAMAGED), Code.FILE_CHANGING),
-    **dict.fromkeys((BUSY, DATABASE_IN_USE), Code.FILE_IN_USE),
-    **dict.fromkeys(KEPT_THERE, Code.CONFLICT),
+    **dict.fromkeys((BUSY, DATABASE_IN_USE, OPEN_THERE), Code.FILE_IN_USE),
+    **dict.fromkeys((*KEPT_THERE, APPENDED_THERE, FETCHED), Code.CONFLICT),
 }
 
 

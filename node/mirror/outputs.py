@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
-from node.mirror.endpoint.access import STATE
-from node.mirror.endpoint.commit import FOUND
-from node.mirror.endpoint.destination import beside
-from node.mirror.endpoint.folder import Folder, descend, is_git_index
+from node.mirror.endpoint.access import STATE, is_within
+from node.mirror.endpoint.commit import CONFLICTING, FOUND
+from node.mirror.endpoint.folder import is_git_index
 from node.mirror.endpoint.generations import EARLIER, identity
-from node.mirror.endpoint.index import SyncIndex
+from node.mirror.endpoint.index import Row, read_index
+from node.mirror.endpoint.moves import REPLACED
+from node.mirror.endpoint.state import beside, root_name, roots_of, states_in
 from protocol.names import HELD_FOLDER
 from storage.snapshots.entries import ASIDE
 
@@ -22,11 +24,18 @@ NO_OUTPUTS = ("/__pycache__", f"/{ASIDE}", f"/{HELD_FOLDER}")
 ENVIRONMENT = {"pyvenv.cfg", "bin", "etc", "include", "lib", "lib64", "share", ".gitignore", ".lock", "CACHEDIR.TAG"}
 
 WasSent = Callable[[str, os.stat_result], bool]
+Waiting = list[tuple[str, list[WasSent]]]
+States = defaultdict[str, list[str]]  # the state directories of each destination
 
 
 def outputs(top: str, but: Collection[str], until_seconds: float) -> Iterator[str]:
-    """Yield all symlinks, and the files that no mirror sent, skipping the paths in `but`. Raises TimeoutError."""
-    waiting: list[tuple[str, list[WasSent]]] = [(top, [])]
+    """Yield all symlinks, and the files that no mirror sent, skipping the paths in `but`. Raises OSError.
+
+    That includes the files that were kept for destinations below `top`, whose state directories may be elsewhere.
+    """
+    states: States = defaultdict(list)
+    waiting = [kept for root in roots_of(top) for kept in _read_root(root, top, but, states)]
+    waiting.append((top, []))
     named: set[str] = set()  # a file has several hard links after a `--whole` swap
     while waiting:
         if time.monotonic() > until_seconds:
@@ -39,9 +48,12 @@ def outputs(top: str, but: Collection[str], until_seconds: float) -> Iterator[st
             if os.path.islink(path):
                 yield path
             elif os.path.isdir(path):
-                waiting += _inside(path, sent_checks)
+                waiting += _read_root(f"{path}/{root_name()}", top, but, states)
+                waiting += _inside(path, sent_checks, states)
+            elif path.endswith(STATE):
+                continue  # a staged file
             elif os.path.isfile(path) and not any(sent(path, status) for sent in sent_checks):
-                single = _read_index(beside(path)).rows.values()
+                single = (row for rows in _indexes(path, states) for row in rows.values())
                 if identity(status) not in named and not any(row.fits(status) for row in single):
                     named.add(identity(status))
                     yield path
@@ -51,25 +63,42 @@ def outputs(top: str, but: Collection[str], until_seconds: float) -> Iterator[st
             yield path
 
 
-def _inside(folder: str, sent_checks: list[WasSent]) -> list[tuple[str, list[WasSent]]]:
+def _read_root(root: str, top: str, but: Collection[str], states: States) -> Waiting:
+    """Add a state root's destinations below `top` to `states`, and return their directories of kept files."""
+    waiting = []
+    for state, destination in states_in(root):
+        is_skipped = any(is_within(destination, each) and is_within(each, top) for each in but)
+        if is_within(destination, top) and not is_skipped:
+            states[destination].append(state)
+            waiting += _kept_in(state)
+    return waiting
+
+
+def _kept_in(state: str) -> Waiting:
+    """Return the earlier generations, in which jobs may have kept writing, and the directories of saved files."""
+    names = (name for name in os.listdir(state) if name.startswith((EARLIER, FOUND, CONFLICTING, REPLACED)))
+    return [(f"{state}/{name}", [_of_earlier(f"{state}/{name}")]) for name in names if "." not in name]
+
+
+def _inside(folder: str, sent_checks: list[WasSent], states: States) -> Waiting:
     names = sorted(os.listdir(folder), key=lambda name: not name.endswith(STATE))  # the last name is visited first
     if "pyvenv.cfg" in names and ENVIRONMENT.issuperset(names):
         return []
-    if folder.endswith(STATE):  # earlier generations, in which jobs may have kept writing, and saved files
-        kept = (f"{folder}/{name}" for name in names if name.startswith((EARLIER, FOUND)) and "." not in name)
-        return [(each, [_of_earlier(each)]) for each in kept]
-    if rows := _read_index(f"{folder}/{STATE}" if STATE in names else beside(folder)).rows:
-        cut = len(folder) + 1
-        sent_checks = [*sent_checks, lambda path, status: path[cut:] in rows and rows[path[cut:]].fits(status)]
+    if folder.endswith(STATE):
+        is_root = os.path.basename(folder).startswith(".uid-")  # it may be another user's
+        in_root = [state for state, _ in states_in(folder)] if is_root else []
+        return [kept for state in in_root or [folder] for kept in _kept_in(state)]
+    sent_checks = [*sent_checks, *(_of_index(folder, rows) for rows in _indexes(folder, states) if rows)]
     return [(f"{folder}/{name}", sent_checks) for name in names]
 
 
-def _read_index(state: str) -> SyncIndex:
-    index = SyncIndex()
-    if os.path.isdir(state):
-        with Folder(descend(None, state)) as folder:
-            index.catch_up(folder.descriptor)
-    return index
+def _indexes(path: str, states: States) -> Iterator[dict[str, Row]]:
+    return (read_index(state).rows for state in (*states.get(path, ()), f"{path}/{STATE}", beside(path)))
+
+
+def _of_index(folder: str, rows: dict[str, Row]) -> WasSent:
+    cut = len(folder) + 1
+    return lambda path, status: path[cut:] in rows and rows[path[cut:]].fits(status)
 
 
 def _of_earlier(folder: str) -> WasSent:

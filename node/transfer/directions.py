@@ -14,7 +14,7 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.locations import NEWER, OWN_FOLDER
 from node.objectstore.values import BucketDeniedError, Info
 from node.transfer import upload_dir
-from node.transfer.download_dir import DownloadPath, problem_of
+from node.transfer.download_dir import DownloadPath, DownloadState, problem_of
 from node.transfer.file_copy import Download, FileCopy, Upload
 from node.transfer.jobs import NODE_MARK, SHARED, TransferError, TransferJob
 from node.transfer.listing import Listing
@@ -133,9 +133,12 @@ class ToFolder(Direction):
             self._name = self._single.key.rpartition("/")[2]
             if not (order.path.endswith("/") or os.path.isdir(self._root)):
                 self._root, self._name = os.path.split(self._root)
+        self._state: DownloadState | None = None
         try:
             if not order.dry:
                 os.makedirs(self._root, exist_ok=True)
+                destination = self._root if problem_of(self._name) else os.path.join(self._root, self._name)
+                self._state = DownloadState(destination, self._root, access)
         except OSError as error:
             raise TransferError(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
         self.view = upload_dir.view_of(self._root)
@@ -184,7 +187,7 @@ class ToFolder(Direction):
     def open(self, entry: Entry) -> FileCopy | None:
         assert entry.info is not None
         try:
-            target = DownloadPath(self._root, entry.name, self._access, make=not self.order.dry)
+            target = DownloadPath(self._root, entry.name, self._access, self._state)
         except FileNotFoundError:
             if self.order.dry:
                 return None

@@ -1,6 +1,7 @@
 """Writes downloads to a directory. Keys are untrusted: no path escapes the directory, and no symlink is followed.
 
-A file is renamed into place once it is complete, verified and synced. A replaced file is kept as `NAME~TIME`.
+A file is renamed into place once it is complete, verified and synced. Unfinished and replaced files are in
+the state directory, outside the tree. A file that belongs on another mount is staged beside its final name.
 """
 
 from __future__ import annotations
@@ -10,18 +11,22 @@ import stat
 import time
 import zlib
 from contextlib import suppress
-from itertools import count
 
 from node.mirror.endpoint.access import WRITE, Access, is_ours
+from node.mirror.endpoint.attributes import copy_defaults, defaults_of
 from node.mirror.endpoint.disk import pieces
-from node.mirror.endpoint.folder import LISTING, READING, Folder, descend, link_or_rename
+from node.mirror.endpoint.folder import LISTING, READING, Folder, descend
+from node.mirror.endpoint.moves import REPLACED, is_same_mount, keep, move, remove, short_hash, time_label
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, database_of
+from node.mirror.endpoint.state import lock, make_state, migrate_into
 from node.objectstore.values import Info
 from node.transfer.jobs import TransferError
 from node.transfer.upload_dir import PARTIAL, belongs_to_database_in_use, is_database_in_use
 from protocol.errors import Code
 
 NAME_BYTES_MAX = 255
+DOWNLOADS = "downloads"  # in the state directory
+UNFINISHED_SECONDS_MAX = 7 * 86_400  # a download is unlikely to be resumed after this long
 
 
 def problem_of(name: str) -> str:
@@ -44,18 +49,37 @@ def stamp_ns(info: Info) -> int:
     return info.modified * 10**9 + (1 + zlib.crc32(info.etag.encode()) % 999_999) * 1000
 
 
+class DownloadState:
+    """The state directory of a destination, which is a directory or a single file. Raises OSError."""
+
+    def __init__(self, destination: str, root: str, access: Access) -> None:
+        self.path = make_state(destination, access)
+        with suppress(OSError):  # it may be another user's mirror
+            migrate_into(self.path, destination, access)
+        self.label = REPLACED + time_label()
+        self.staging = f"{self.path}/{DOWNLOADS}"
+        with Folder(descend(None, self.staging, make=True)) as staging:
+            copy_defaults(root, staging.descriptor)
+            for name in os.listdir(staging.descriptor):
+                status = staging.status(name)
+                if status and time.time() - status.st_ctime > UNFINISHED_SECONDS_MAX:
+                    remove(staging.descriptor, name)
+
+
 class DownloadPath:
     """The open parent directory and the name of one download. Close it after use. Raises TransferError and OSError."""
 
-    def __init__(self, root: str, name: str, access: Access, make: bool) -> None:
+    def __init__(self, root: str, name: str, access: Access, state: DownloadState | None) -> None:
+        """Without `state`, as in a dry run, nothing is created."""
         self.path = f"{root}/{name}"
+        self._relative, self._state = name, state
         self._access = access
         if access.who and access.right(self.path) < WRITE:
             raise TransferError(f"{self.path} may not be written: see `allowed_paths`", Code.PERMISSION_DENIED)
         above, _, self.name = name.rpartition("/")
         top = os.open(root, LISTING)
         try:
-            self.folder = descend(top, above, make)
+            self.folder = descend(top, above, make=state is not None)
         except NotADirectoryError as error:
             raise TransferError(f"{self.path} cannot be written: {error.filename} is a file or a link") from None
         finally:
@@ -83,12 +107,29 @@ class DownloadPath:
                 f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL
             )
 
+    def staged(self, name: str) -> str:
+        """Return the path for a temporary entry: in the state directory if possible, or else relative to `folder`."""
+        assert self._state is not None
+        staging = self._state.staging
+        if is_same_mount(staging, os.path.dirname(self.path)) and defaults_of(staging) == defaults_of(self.folder):
+            return f"{staging}/{short_hash(self._relative)}{name}"
+        return name
+
     def temp_file(self) -> tuple[int, str]:
         """Create a temp file and return its descriptor and name. The name is "" with O_TMPFILE, which leaks nothing."""
-        if hasattr(os, "O_TMPFILE"):
+        if hasattr(os, "O_TMPFILE") and not self.status():  # a replacement needs a name, because it is renamed
             with suppress(OSError):
                 return os.open(".", os.O_RDWR | os.O_TMPFILE, 0o666, dir_fd=self.folder), ""
-        name = _unused()
+        # A repeated download gets the same name, and so removes the file that a killed one has left.
+        name = self.staged(PARTIAL + short_hash(f"{os.uname().nodename}/{self.name}"))
+        with suppress(OSError):  # the file system may have no locks
+            while os.fstat(descriptor := lock(self.folder, name, 0o666)).st_size or os.fstat(descriptor).st_nlink > 1:
+                with open(descriptor, "rb"):
+                    os.unlink(name, dir_fd=self.folder)
+            return descriptor, name
+        with suppress(OSError):
+            os.unlink(name, dir_fd=self.folder)
+        name = self.staged(_unused())
         return os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self.folder), name
 
     def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
@@ -112,7 +153,7 @@ class DownloadPath:
         kept = "" if there is None or self._may_discard(descriptor, overwrite) else self._keep_replaced()
         if not temp_file:
             os.link(source, temp_file := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
-        os.rename(temp_file, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
+        move(folder, temp_file, self.folder, self.name)
         return kept
 
     def _logs_are_downloads(self) -> bool:
@@ -138,14 +179,11 @@ class DownloadPath:
         return overwrite
 
     def _keep_replaced(self) -> str:
-
-        stem = os.fsencode(self.name)[: NAME_BYTES_MAX - 24].decode(errors="ignore") + time.strftime("~%Y%m%d-%H%M%S")
-        for number in count(1):
-            name = stem if number == 1 else f"{stem}-{number}"
-            with suppress(FileExistsError):
-                link_or_rename(self.folder, self.name, self.folder, name, linked=True)
-                break
-        return f"{os.path.dirname(self.path)}/{name}"
+        assert self._state is not None
+        kept = f"{self._state.label}/{self._relative}"
+        with Folder(descend(None, self._state.path)) as state:
+            beside = keep(self.folder, self.name, state.descriptor, kept, linked=True)
+        return f"{os.path.dirname(self.path)}/{beside}" if beside else f"{self._state.path}/{kept}"
 
 
 def _unused() -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -28,7 +29,8 @@ def summed(changes: list[Fields]) -> str:
 
 def remarks(row: Fields) -> Iterator[str]:
     """Yield a line for each conflict, skipped file and warning."""
-    conflicts = [_conflict(**each) for each in row["conflicts"]]
+    state = row.get("state_directory", "")
+    conflicts = [_conflict(state, **each) for each in row["conflicts"]]
     skipped = [f"  left out: {each['path']}: {each['why']}" for each in row["left_out"]]
     # a mirror that an older release started has no warnings in its status
     warnings = [f"  warning: {each['path']}: {each['why']}" for each in row.get("warnings", ())]
@@ -38,8 +40,21 @@ def remarks(row: Fields) -> Iterator[str]:
             yield f"  and {len(lines) - LISTED_MAX:,} more"
 
 
-def _conflict(path: str, kept: str) -> str:
-    if f"{STATE}/" in kept:
+def previous_versions(row: Fields) -> list[str]:
+    """Say where a fetch or a send has kept the files that it replaced. Only a mirror has a host and no target."""
+    state = row.get("state_directory")
+    keeps_previous = "target" in row or not row["host"]
+    has_replaced = row["changed_at"] and any(each["change"] == "changed" for each in row["changes"])
+    return [plain(f"  previous versions: {state}/previous")] if state and keeps_previous and has_replaced else []
+
+
+def _conflict(state: str, path: str, kept: str) -> str:
+    _, in_state, below = kept.partition(f"{os.path.basename(state) or STATE}/")
+    if in_state and state:
+        kept = f"{state}/{below}"
+    if state and not in_state and kept != path:
+        return f"  kept: the existing {path} could not be moved to {state}, so it was saved as {kept}"
+    if below.startswith("found-"):
         return f"  kept: the existing {path} may not have come from this source, so it was saved as {kept}"
     stays = "and is not deleted" if kept == path else f"whose version is kept as {kept}"
     return f"  conflict: {path} was changed at the destination, {stays}"

@@ -245,6 +245,7 @@ def run_fetch(remote: str, local: str, dry: bool, follow_links: bool, ssh: str, 
     facts: Fields = {"state": "behind" if why else "equal", "why": why, "files": end["files"]}
     facts |= {"ignored": end["ignored"], "pending": len(end["left"]), "bytes": channel.moved_bytes}
     facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
+    facts |= {"state_directory": place.state_path}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
     facts |= {"warnings": warnings_of({} if dry else dict.fromkeys(_dangling(place), LINK_LEAVES))}
     return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))

@@ -134,7 +134,7 @@ class Storm:
 
 
 def named(folder: Path) -> dict[str, bytes]:
-    return {name: content for name, content in contents_of(folder).items() if ".spore-part-" not in name}
+    return contents_of(folder)
 
 
 def stored_twice(seen: list[Asked]) -> int:

@@ -7,7 +7,7 @@ import pytest
 
 from node.mirror.endpoint.access import Access
 from node.objectstore.values import Info
-from node.transfer.download_dir import DownloadPath
+from node.transfer.download_dir import DownloadPath, DownloadState
 from node.transfer.jobs import TransferError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 from tests.support.error_codes import raises_code
@@ -47,7 +47,8 @@ def test_a_mirror_writes_no_database_beside_the_log_of_a_deleted_one(tmp_path: P
 
 
 def download(folder: Path, name: str, content: bytes) -> None:
-    spot = DownloadPath(str(folder), name, Access("", {}), make=False)
+    access = Access("", {})
+    spot = DownloadPath(str(folder), name, access, DownloadState(str(folder), str(folder), access))
     descriptor, temp_file = spot.temp_file()
     try:
         os.write(descriptor, content)

@@ -17,6 +17,7 @@ from node.mirror.endpoint.access import Access, is_ours, login_access
 from node.mirror.endpoint.channel import Channel
 from node.mirror.endpoint.sender import SyncOptions
 from node.mirror.endpoint.service import serve
+from node.mirror.endpoint.state import existing_states
 from node.mirror.endpoint.tree import Tree
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.paths import ROOT
@@ -49,6 +50,20 @@ def read(root: Path) -> dict[str, bytes | str | None]:
                 elif path.is_file() or not os.listdir(path):
                     found[str(path.relative_to(root))] = path.read_bytes() if path.is_file() else None
     return found
+
+
+def everything(root: Path) -> dict[str, bytes | str | None]:
+    """Read a tree as a user's program sees it, with all hidden entries."""
+
+    def content(path: Path) -> bytes | str | None:
+        return os.readlink(path) if path.is_symlink() else None if path.is_dir() else path.read_bytes()
+
+    return {str(path.relative_to(root)): content(path) for path in root.rglob("*")}
+
+
+def state_of(destination: Path) -> Path:
+    (state,) = existing_states(str(destination))
+    return Path(state)
 
 
 @contextmanager

@@ -22,7 +22,8 @@ from node.agent.safety.nodes import outermost
 from node.agent.safety.shares import not_in_shares
 from node.agent.verifier.directory import Comparison
 from node.ingest.unprotected import Group
-from node.mirror.endpoint.destination import beside
+from node.mirror.endpoint.access import is_within
+from node.mirror.endpoint.state import beside, roots_of
 from node.mirror.endpoint.user_lists import DESTINATIONS, listed
 from node.mirror.outputs import outputs
 from node.mirror.permissions import workspace_of
@@ -120,7 +121,7 @@ class Places:
         mirrors = self._mirrors(with_destinations)
         for top, shown in mirrors.items():
             if not ignores_directory(shown, self._ignore):
-                self._report(top, shown, self._unsent(top), UNSENT)
+                self._report_unsent(top, shown)
         self.mirrors += filter(os.path.exists, mirrors)
         places = {*self._verified, *unwatched, *mirrors, *self._forgotten, os.path.realpath(self._agent.store.root)}
         for link, top in list(self._links.items()):
@@ -199,6 +200,13 @@ class Places:
             tops += [destination, beside(destination)]  # a job may still write in an earlier generation
         workspace = workspace_of(routing, agent.directory)
         return {workspace: "workspace"} | {top: top for top in tops if top != workspace}
+
+    def _report_unsent(self, top: str, shown: str) -> None:
+        """Report the outputs in a directory, and under their own paths the replaced files that are kept elsewhere."""
+        files = list(self._unsent(top))
+        self._report(top, shown, (file for file in files if is_within(file, top)), UNSENT)
+        for root in roots_of(top):
+            self._report(root, root, (file for file in files if is_within(file, root)), UNSENT)
 
     def _unsent(self, top: str) -> Iterator[str]:
         """Yield the files that no mirror has sent, and note the symlinks."""

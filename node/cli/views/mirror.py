@@ -3,7 +3,7 @@
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import Fields, ago, counted, in_bytes, plain, print_json, print_table
 from node.workflows.errors import row_code
-from node.workflows.mirror_output import place_of, remarks, summed
+from node.workflows.mirror_output import place_of, previous_versions, remarks, summed
 from protocol.errors import Code
 
 
@@ -35,7 +35,7 @@ def _print_result(row: Fields, dry: bool) -> None:
     out = f", {len(row['left_out']):,} left out" * bool(row["left_out"])
     counts = f"{counted(row['files'], 'path')}, {row['ignored']:,} ignored{out}"
     print(plain(f"{place_of(row)}  {'dry run' if dry else row['state']}: {summed(row['changes'])} ({counts})"))
-    for line in remarks(row):
+    for line in (*remarks(row), *previous_versions(row)):
         print(line)
 
 

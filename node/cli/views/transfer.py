@@ -34,7 +34,7 @@ def _print_outcome(order: TransferJob, report: Report, seconds: float) -> None:
     for path in report["kept"]:
         print(f"the replaced file is kept as {plain(path)}")
     if report["kept"] and report["replaced_files"] > len(report["kept"]):
-        print("the other replaced files are kept as NAME~TIME")
+        print("the other replaced files are kept in the same way")
 
 
 def _print_estimate(order: TransferJob, report: Report) -> None:

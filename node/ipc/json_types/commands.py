@@ -168,6 +168,7 @@ class MirrorDestination(TypedDict):
     source: str
     host: str  # empty for this machine
     path: str
+    state_directory: NotRequired[str]  # at the destination; it holds the replaced files. Empty if it is unknown
     target: NotRequired[str]  # only from `spore send`
     state: str  # `connecting`, `sending`, `equal`, `behind`, `paused`, `away` or `refused`
     why: str

@@ -5,11 +5,13 @@ an agent starts `service` on the remote host.
 
 Files are synced in batches over a `channel`. The sender offers the stat of each changed path. The receiver compares it
 with its `index` and its disk, and requests the files that differ. The sender reads them (`source_file`), the receiver
-verifies them in `staging`, and `commit` renames them into place. docs/internals/ describes the messages and files.
+verifies them in `staging`, and `commit` renames them into place. The index, staged files and replaced files are in a
+`state` directory outside the destination. docs/internals/ describes the messages and files.
 """
 
 # Each module imports only from those before it.
 MODULES = (
-    "channel", "sqlite_files", "attributes", "disk", "access", "folder", "tree", "globs", "source_file", "sender",
-    "index", "destination", "staging", "generations", "commit", "receiver", "user_lists", "service",
+    "channel", "sqlite_files", "attributes", "disk", "access", "folder", "tree", "globs", "source_file", "index",
+    "user_lists", "moves", "state", "fetched", "sender", "destination", "staging_areas", "staging", "generations",
+    "commit", "receiver", "service",
 )  # fmt: skip

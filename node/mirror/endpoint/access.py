@@ -10,8 +10,8 @@ from node.mirror.endpoint.channel import EndpointError
 
 NONE, READ, WRITE = 0, 1, 2
 STATE = ".spore-mirror"  # suffix of the name of a receiver's state directory
-# users' files that were saved in the state directory
-_KEPT = re.compile(rf"{re.escape(STATE)}/(?=earlier-|found-|previous)")
+KEPT = "earlier-|found-|conflict-|replaced-|previous"  # the entries of a state directory that hold users' files
+_KEPT = re.compile(rf"{re.escape(STATE)}/(?={KEPT})")
 CLOSED = 0o077  # a file with none of these mode bits is private to its owner
 
 

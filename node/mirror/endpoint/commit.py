@@ -12,22 +12,25 @@ import stat
 import time
 from bisect import bisect_left
 from contextlib import suppress
-from itertools import accumulate, count
 from typing import Callable
 
 from node.mirror.endpoint.attributes import set_mode
 from node.mirror.endpoint.channel import reason
-from node.mirror.endpoint.destination import A_FOLDER, Destination, shortened
+from node.mirror.endpoint.destination import A_FOLDER, Destination
 from node.mirror.endpoint.disk import digest_of, has_writer
-from node.mirror.endpoint.folder import Folder, descend, is_git_metadata, joined, link_or_rename
+from node.mirror.endpoint.folder import Folder, is_git_metadata, joined
 from node.mirror.endpoint.index import Row
+from node.mirror.endpoint.moves import keep, move, time_label
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
-from node.mirror.endpoint.staging import Staging, sync_folders
+from node.mirror.endpoint.staging import Staged, Staging, sync_folders
 from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
 
-FOUND, PREVIOUS = "found-", "previous"  # subdirectories of the state directory
+FOUND, CONFLICTING, PREVIOUS = "found-", "conflict-", "previous"  # subdirectories of the state directory
 DATABASE_IN_USE = "the database of this name is in use at the destination"
+OPEN_THERE = "a program has it open for writing at the destination; it is not replaced until that program closes it"
+APPENDED_THERE = "a program has appended to it at the destination; --exclude it, or remove it there to replace it"
+APPENDING_SECONDS_MAX = 600  # a job that reopens its log for each line counts as writing it for this long
 
 
 class Commit:
@@ -38,7 +41,7 @@ class Commit:
     ):
         self._place, self._folder, self._staging, self._rows, self._outcome = place, folder, staging, rows, outcome
         self._gone: list[str] = []
-        self._found = f"{FOUND}{time.time_ns()}"
+        self._time = time_label()
         self._spellings = {path.lower(): path for path in (*rows, *staging.ready)}
 
     def run(self, gone: list[str]) -> None:
@@ -50,16 +53,19 @@ class Commit:
             self._try(self._put, path)
         for path in reversed(self._gone):
             self._try(self._delete, path)
-        sync_folders(self._folder.descriptor, {path.rpartition("/")[0] for path in self._outcome.changes})
+        changed = {path.rpartition("/")[0] for path in self._outcome.changes}
+        sync_folders(self._folder.descriptor, changed, self._staging.areas.spans_mounts())
 
     def _try(self, step: Callable[[str], None], path: str) -> None:
         try:
             step(path)
         except OSError as error:
-            self._outcome.left[path] = f"it cannot be written: {reason(error)}"
+            why = reason(error)
+            self._outcome.left[path] = why if why in (OPEN_THERE, APPENDED_THERE) else f"it cannot be written: {why}"
 
     def _put(self, path: str) -> None:
-        entry, digest, staged = self._staging.ready[path]
+        staged = self._staging.ready[path]
+        entry, digest = staged.entry, staged.digest
         status = self._folder.status(path)
         if entry.kind == FILE and self._has_leftover_log(path, staged):
             raise OSError(DATABASE_IN_USE)
@@ -69,7 +75,7 @@ class Commit:
             with suppress(FileExistsError):
                 os.mkdir(name, entry.mode & 0o777 | 0o700, dir_fd=above)
         else:
-            os.rename(staged, name, src_dir_fd=self._staging.descriptor, dst_dir_fd=above)
+            move(staged.folder, staged.name, above, name)
         status = os.lstat(name, dir_fd=above)
         if entry.kind == FOLDER and status.st_mode & 0o077 != entry.mode & 0o077:
             set_mode(self._folder.inner(path), entry.mode & 0o777 | 0o700)
@@ -77,13 +83,13 @@ class Commit:
         self._rows[path] = Row(self._place.writer, digest, *entry[2:], self._place.stamp(status) * untouched)
         self._outcome.changes[path] = change, entry.size
 
-    def _has_leftover_log(self, path: str, staged: str) -> bool:
+    def _has_leftover_log(self, path: str, staged: Staged) -> bool:
         """Return whether an incoming file is an SQLite database onto which a stale WAL or journal would be replayed."""
         above, name = self._folder.at(path)
         for ending in SQLITE_LOGS:
             with suppress(OSError):
                 if path + ending not in self._staging.ready and os.lstat(name + ending, dir_fd=above).st_size:
-                    with open(os.open(staged, os.O_RDONLY, dir_fd=self._staging.descriptor), "rb") as file:
+                    with open(os.open(staged.name, os.O_RDONLY, dir_fd=staged.folder), "rb") as file:
                         return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
         return False
 
@@ -92,6 +98,8 @@ class Commit:
         there = self._place.digest(self._folder, path, status)
         if self._folder.is_database_in_use(path):
             raise OSError(DATABASE_IN_USE)
+        if not there == coming == A_FOLDER and self._folder.is_being_written(path, status):
+            raise OSError(OPEN_THERE)
         if there == coming:
             return CHANGED
         if there == A_FOLDER:
@@ -106,8 +114,23 @@ class Commit:
             if coming == A_FOLDER:
                 self._remove(path, status)
             return CHANGED
-        self._keep_conflict_copy(path, linked=A_FOLDER not in (there, coming))
+        elif self._place.options.mirror and self._was_appended_to(path, status):
+            raise OSError(APPENDED_THERE)
+        self._keep(path, CONFLICTING + self._time, linked=A_FOLDER not in (there, coming))
         return CONFLICT
+
+    def _was_appended_to(self, path: str, status: os.stat_result) -> bool:
+        """Return whether the incoming file is only an earlier state of a log that grows here.
+
+        A copy that `scp` made has a later time than the log, so a recent write to a job's own file counts too.
+        """
+        staged, row = self._staging.ready[path], self._place.own_row(path)
+        is_newer = status.st_mtime_ns > staged.entry.mtime_ns
+        is_active = (row is None or row.found) and time.time() - status.st_mtime < APPENDING_SECONDS_MAX
+        if stat.S_ISREG(status.st_mode) and (is_newer or is_active):
+            with suppress(PermissionError), open(self._folder.open(path), "rb", buffering=0) as file:
+                return digest_of(file.fileno(), staged.entry.size) == staged.digest
+        return False
 
     def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
         """Return whether a file may be replaced: it is unchanged since it was synced, and not open for writing."""
@@ -125,24 +148,17 @@ class Commit:
         place, row = self._place, self._place.index.rows[path]
         if not stat.S_ISREG(status.st_mode) or is_git_metadata(path) or (place.options.mirror and not row.found):
             return
-        kept = f"{self._found if row.found else PREVIOUS}/{path}"
-        above, name = self._folder.at(path)
-        with Folder(descend(place.state, kept.partition("/")[0], make=True)) as top:
-            set_mode(top.descriptor, 0o700)  # the file's original directories may have been private
-            _free_path(top, os.path.join(os.path.dirname(path), name))
-        with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
-            link_or_rename(above, name, into.descriptor, name, linked=True)
-            sync_folders(into.descriptor, {""})
-        if row.found:
-            self._outcome.kept[path] = os.path.relpath(f"{place.state_path}/{os.path.dirname(kept)}/{name}", place.root)
+        self._keep(path, FOUND + self._time if row.found else PREVIOUS, linked=True)
 
-    def _keep_conflict_copy(self, path: str, linked: bool) -> None:
+    def _keep(self, path: str, label: str, linked: bool) -> None:
+        """Save the existing entry in the state's subdirectory `label`, and report any but a routine backup."""
+        place, folder = self._place, os.path.dirname(path)
         above, name = self._folder.at(path)
-        label = f"{shortened(name)}.conflict-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
-        names = (f"{label}-{number}" if number > 1 else label for number in count(1))
-        beside = next(each for each in names if not os.access(each, os.F_OK, dir_fd=above, follow_symlinks=False))
-        link_or_rename(above, name, above, beside, linked)
-        self._outcome.kept[path] = os.path.join(os.path.dirname(path), beside)
+        kept = f"{label}/{place.only or path}"
+        if beside := keep(above, name, place.state, kept, linked):
+            self._outcome.kept[path] = joined(folder, beside)
+        elif label != PREVIOUS:
+            self._outcome.kept[path] = os.path.relpath(f"{place.state_path}/{kept}", place.root)
 
     def _delete(self, path: str) -> None:
         if path in self._rows:
@@ -177,16 +193,3 @@ class Commit:
                 raise
             return False
         return True
-
-
-def _free_path(top: Folder, path: str) -> None:
-    """Make `path` available: delete a file there, and rename away a directory there or a file that blocks a parent."""
-    for each in accumulate(path.split("/"), joined):
-        status = top.status(each)
-        if status is None:
-            return
-        above, name = top.at(each)
-        if stat.S_ISDIR(status.st_mode) == (each == path):
-            os.rename(name, f"{shortened(name)}.{time.time_ns()}", src_dir_fd=above, dst_dir_fd=above)
-        elif each == path:
-            os.unlink(name, dir_fd=above)

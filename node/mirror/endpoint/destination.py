@@ -1,24 +1,37 @@
-"""The directory that a sync writes to: its lock, its bookkeeping files, the mirror that owns it, and its contents."""
+"""The directory that a sync writes to: its lock, its state, the mirror that owns it, and its contents."""
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 import stat
 from contextlib import ExitStack, suppress
-from hashlib import sha256
 
 from node.mirror.endpoint.access import STATE, WRITE, Access
+from node.mirror.endpoint.attributes import get_attribute, set_attribute
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, Head
 from node.mirror.endpoint.disk import digest_of
-from node.mirror.endpoint.folder import READING, Folder, descend, is_git_index
-from node.mirror.endpoint.index import Row, SyncIndex
+from node.mirror.endpoint.folder import Folder, descend, is_git_index
+from node.mirror.endpoint.index import NAME, Row, SyncIndex
+from node.mirror.endpoint.moves import remove, short_hash
 from node.mirror.endpoint.sender import SyncOptions
+from node.mirror.endpoint.state import (
+    IDENTITY,
+    LOCK,
+    OWNER,
+    existing_states,
+    identity_of,
+    lock,
+    make_state,
+    migrate_into,
+    note_identity,
+    read_entry,
+    write_entry,
+)
 
 A_FOLDER, A_LINK = "folder", "link:"  # stored instead of a digest
-OWNER = "owner"
+OWNER_ATTRIBUTE = "user.spore.mirror"  # names the owner to other users and hosts, whose state directories differ
 _FORBIDDEN = re.compile(rf"\0|/(?:\.?\.?|\.spore)/|{re.escape(STATE)}/", re.IGNORECASE)
 
 
@@ -26,30 +39,15 @@ def options_of(request: Head) -> SyncOptions:
     return SyncOptions(*(bool(request.get(name)) for name in SyncOptions._fields))
 
 
-def shortened(name: str) -> str:
-    """Shorten a file name, so that a suffix of 55 bytes still fits."""
-    encoded = os.fsencode(name)
-    return name if len(encoded) <= 200 else encoded[:180].decode(errors="ignore") + sha256(encoded).hexdigest()[:16]
-
-
-def beside(path: str) -> str:
-    above, name = os.path.split(path)
-    return os.path.join(above, f".{shortened(name)}{STATE}")
-
-
 def owner_of(path: str) -> str:
     """Return the user and source path whose mirror writes to `path`, or "" if there is none."""
-    return _owner_in(f"{path}/{STATE}") or _owner_in(beside(path))
-
-
-def _owner_in(state: str) -> str:
-    with suppress(OSError), open(os.open(f"{state}/{OWNER}", READING), "rb") as file:
-        return os.fsdecode(file.read(8192))
-    return ""
+    states = existing_states(path) if os.path.lexists(path) else []
+    owners = [read_entry(state, OWNER) for state in states]
+    return os.fsdecode(get_attribute(path, OWNER_ATTRIBUTE)) or max(owners, default="")
 
 
 class Destination:
-    """The directory that a sync writes to. `enter` opens it (`folder`) and its bookkeeping directory (`state`)."""
+    """The directory that a sync writes to. `enter` opens it (`folder`) and its state directory (`state`)."""
 
     folder: Folder
     state: int
@@ -65,17 +63,16 @@ class Destination:
         if os.path.lexists(self.path) and os.path.isdir(self.path) == single:
             kind = "directory" if single else "file"
             raise EndpointError(f"{self.path} is a {kind}, but the source is not; choose another destination")
-        self.root, self._only = os.path.split(self.path) if single else (self.path, "")
+        self.root, self.only = os.path.split(self.path) if single else (self.path, "")
         self.whole = self.options.whole and not single
         self._narrows = not single and access.narrows_below(self.path, WRITE)
-        if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
+        if self.whole and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
             raise EndpointError(f"{self.path} may not be replaced as a whole; choose a destination inside it")
-        apart = single or self.whole or os.path.isdir(beside(self.path))
-        self.state_path = beside(self.path) if apart else f"{self.path}/{STATE}"
+        self.state_path = ""  # stays empty in a dry run if there is no state
         self.who = access.who or str(request["who"])
         self.owner = f"{self.who}:{request['source']}"
         shared = request.get("shared") and not access.guest
-        self.writer = _writer_of(request["source"] if shared else self.owner)
+        self.writer = short_hash(request["source"] if shared else self.owner)
         self._source, self._source_inode = request["source"], request.get("inode")
         self._mode = request["mode"] & 0o777 | 0o700
         self._entered = False
@@ -89,47 +86,82 @@ class Destination:
         self._entered = True
         if first and self.access.guest:
             self._require_free(self.root)
-        if first and not dry:
-            self._make()
+        is_new = first and not os.path.lexists(self.root)
+        if first:
+            self.state_path = ["", *existing_states(self.path)][-1] if dry else self._make()
         try:
-            with suppress(*([FileNotFoundError] if dry else [])):
+            if self.state_path:
                 self.state = descend(None, self.state_path)
                 stack.callback(os.close, self.state)
                 if not dry:
-                    self._lock(stack)
+                    stack.callback(os.close, lock(self.state, LOCK))
                 self.index.catch_up(self.state)
-            self.folder = stack.enter_context(Folder(descend(None, self.root), self._only))
+            self.folder = stack.enter_context(Folder(descend(None, self.root), self.only))
+            if (is_new and not os.listdir(self.root)) or self._was_replaced():
+                if not first:
+                    raise FileNotFoundError(self.root)  # the sender must offer all files again
+                self._forget()
         except FileNotFoundError:
             if not dry:
                 raise ChannelBrokenError(f"{self.path} was removed at the destination and will be recreated") from None
             self.exists = False
+            self._forget()
+        if not dry:
+            self.note_identity()
         if self.index.coming and not dry:
             self._recover()
         if self.options.mirror and (first or not dry):  # a dry run does not record its takeover
             self._claim(first)
 
-    def _make(self) -> None:
+    def _make(self) -> str:
+        """Create the destination and its state directory, and return the path of the latter."""
         above, name = os.path.split(self.path)
         if not os.path.lexists(self.path):
             with Folder(descend(None, above, make=True)) as parent, suppress(FileExistsError):
-                if not self._only:
+                if not self.only:
                     os.mkdir(name, self._mode, dir_fd=parent.descriptor)
-        # the state is inside the directory if it was mirrored without `--whole`
-        if self.whole and not os.path.lexists(self.state_path):
-            with Folder(descend(None, above)) as parent, suppress(FileNotFoundError):
-                apart = os.path.basename(self.state_path)
-                os.rename(STATE, apart, src_dir_fd=parent.inner(name), dst_dir_fd=parent.descriptor)
-        with Folder(descend(None, self.state_path, make=True)) as state:
-            if state.status(".gitignore") is None:
-                _write(state.descriptor, ".gitignore", b"*\n")
+        state = make_state(self.path, self.access, self.whole)
+        migrate_into(state, self.path, self.access)
+        return state
 
-    def _lock(self, stack: ExitStack) -> None:
-        lock = os.open("lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=self.state)
-        stack.callback(os.close, lock)
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    def migrate_nested(self, folder: str) -> None:
+        """Move away the state that an older release kept in a subdirectory, which was a destination of its own."""
+        full = f"{self.root}/{folder}"
+        with suppress(OSError):
+            # The first check is fast, and the second follows no symlink.
+            if os.path.isdir(f"{full}/{STATE}") and not self.only and self.folder.status(f"{folder}/{STATE}"):
+                migrate_into(make_state(full, self.access), full, self.access)
+
+    def _was_replaced(self) -> bool:
+        """Return whether the index describes an earlier directory of this name.
+
+        A new mount can change a directory's identity, so a single untouched file proves that it is still the same.
+        """
+        if not self.state_path or read_entry(self.state_path, IDENTITY) in ("", identity_of(self.root)):
+            return False
+        for path, row in self.index.rows.items():
+            with suppress(OSError):
+                status = self.folder.status(path)
+                if status and A_FOLDER != row.stamp == self.stamp(status):
+                    return False
+        return True
+
+    def _forget(self) -> None:
+        """Discard the index and the owner of a directory that is gone. Its kept files stay."""
+        self.index = SyncIndex()
+        if self.options.dry:
+            self.state_path = ""
+        else:
+            remove(self.state, NAME)
+            remove(self.state, OWNER)
+
+    def note_identity(self) -> None:
+        note_identity(self.state_path, identity_of(self.root), may_move=not (self.only or self.whole))
 
     def _claim(self, first: bool) -> None:
-        owner = _owner_in(self.state_path)
+        owner = os.fsdecode(get_attribute(self.path, OWNER_ATTRIBUTE))
+        if self.state_path and owner in ("", self.owner):
+            owner = read_entry(self.state_path, OWNER)
         if owner not in ("", self.owner):
             login = owner[: -len(self._source) - 1] if owner.endswith(f":{self._source}") else ""
             only_host_differs = bool(login) and login.rpartition("@")[0] == self.who.rpartition("@")[0]
@@ -140,9 +172,11 @@ class Destination:
                     f"{self.path} is the mirror of {owner}; choose another destination, or pass --take-over"
                 )
             if only_host_differs:
-                self._inherit(_writer_of(owner))
-        if owner != self.owner and not self.options.dry:
-            _write(self.state, OWNER, os.fsencode(self.owner))
+                self._inherit(short_hash(owner))
+        if not self.options.dry:
+            write_entry(self.state_path, OWNER, self.owner)
+            if not self.only:
+                set_attribute(self.folder.descriptor, OWNER_ATTRIBUTE, os.fsencode(self.owner))
 
     def _inherit(self, writer: str) -> None:
         """Take over the files sent under another host name. They are `found`, because that may be another machine."""
@@ -209,12 +243,3 @@ class Destination:
         """Return whether the file is as this sender wrote it, or is an index of git, which `git status` rewrites."""
         row = self.own_row(path)
         return row is not None and (row.digest == digest or is_git_index(path))
-
-
-def _writer_of(owner: str) -> str:
-    return sha256(os.fsencode(owner)).hexdigest()[:12]
-
-
-def _write(folder: int, name: str, content: bytes) -> None:
-    with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o644, dir_fd=folder), "wb") as file:
-        file.write(content)

@@ -22,6 +22,7 @@ NETWORK_FILE_SYSTEMS = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # se
 TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # timestamp granularity: at least two jiffies; FAT and old NFS
 ZERO_BLOCK = bytes(BLOCK_BYTES)
 RENAME_EXCHANGE = 2  # linux/fs.h
+STATX_BTIME = 0x800  # linux/stat.h
 LINUX = sys.platform == "linux"
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -91,6 +92,26 @@ def sync_all(descriptor: int) -> bool:
         return False
     _checked(_LIBC.syncfs(descriptor))
     return True
+
+
+def sync_and_close(descriptor: int) -> None:
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some file systems cannot fsync a directory
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def birth_of(path: str) -> str:
+    """Return the creation time of an absolute path as opaque text, or "" if the system does not report it."""
+    answer = (ctypes.c_uint32 * 64)()  # struct statx of linux/stat.h: stx_mask is first, and stx_btime is at byte 80
+    if hasattr(_LIBC, "statx"):
+        _LIBC.statx(0, os.fsencode(path), 0, STATX_BTIME, answer)
+    if answer[0] & STATX_BTIME:
+        return f"{answer[20]}.{answer[22]}"
+    return str(getattr(os.stat(path), "st_birthtime", ""))
 
 
 def exchange(folder: int, name: str, other_folder: int, other: str) -> None:

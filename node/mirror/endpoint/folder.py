@@ -122,6 +122,26 @@ class Folder:
         above, name = self.at(path)
         return os.readlink(name, dir_fd=above)
 
+    def walk(self, top: str = "") -> Iterator[tuple[str, os.stat_result]]:
+        """Yield all entries below a directory, each directory before its contents."""
+        waiting = [top]
+        while waiting:
+            above = waiting.pop()
+            for path in [joined(above, name) for name in os.listdir(self.inner(above))]:
+                status = self.status(path)
+                if status:
+                    yield path, status
+                    waiting += [path] * stat.S_ISDIR(status.st_mode)
+
+    def is_being_written(self, path: str, status: os.stat_result) -> bool:
+        """Return whether a program has this file, or a file below this directory, open for writing."""
+        for each, found in self.walk(path) if stat.S_ISDIR(status.st_mode) else [(path, status)]:
+            if stat.S_ISREG(found.st_mode):
+                with suppress(OSError), open(self.open(each), "rb", buffering=0) as file:
+                    if has_writer(file.fileno()):
+                        return True
+        return False
+
     def is_database(self, path: str) -> bool:
         with suppress(OSError):
             status = self.status(path)

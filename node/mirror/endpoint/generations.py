@@ -13,11 +13,11 @@ import time
 from contextlib import contextmanager, suppress
 from typing import Iterator
 
-from node.mirror.endpoint.attributes import set_mode
+from node.mirror.endpoint.attributes import copy_defaults, get_attribute, set_attribute, set_mode
 from node.mirror.endpoint.channel import EndpointError, reason
-from node.mirror.endpoint.destination import Destination
+from node.mirror.endpoint.destination import OWNER_ATTRIBUTE, Destination
 from node.mirror.endpoint.disk import exchange
-from node.mirror.endpoint.folder import READING, Folder, descend, joined
+from node.mirror.endpoint.folder import READING, Folder, descend
 from node.mirror.endpoint.sqlite_files import database_of
 from node.mirror.endpoint.staging import Staging, sync_folders
 
@@ -29,11 +29,11 @@ EARLIER_KEPT = 3  # generations kept, besides those that a process uses as its w
 def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
     """Yield a clone of the destination, and swap it in when the block ends."""
     name = f"{EARLIER}{time.time_ns()}"
-    found = list(_walk(place.folder))
+    found = list(place.folder.walk())
     for path, _ in found:  # SQLite would delete only one link to a log, and replay the other later
         if (database := database_of(path)) and place.folder.is_database_in_use(database):
             raise EndpointError(f"{place.path}/{database} is a database in use; keep it elsewhere, or omit --whole")
-    staged = [os.lstat(each.name, dir_fd=staging.descriptor) for each in staging.ready.values() if each.name]
+    staged = [os.lstat(each.name, dir_fd=each.folder) for each in staging.ready.values() if each.name]
     sent = [now for path, now in found if (row := place.own_row(path)) and (row.fits(now) or stat.S_ISLNK(now.st_mode))]
     with open(os.open(f"{name}.json", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=place.state), "w") as file:
         json.dump([identity(status) for status in (*staged, *sent)], file)
@@ -45,6 +45,7 @@ def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
             sync_folders(made.descriptor, {path.rpartition("/")[0] for path, _ in found})
             exchange(place.state, name, parent.descriptor, own)
             _carry_over(place.folder, dict(found), made)
+            place.note_identity()
             sync_folders(parent.descriptor, {""})
     except OSError as error:
         raise EndpointError(f"{place.path} cannot be swapped atomically ({reason(error)}); omit --whole") from None
@@ -53,6 +54,8 @@ def clone_and_swap(place: Destination, staging: Staging) -> Iterator[Folder]:
 
 
 def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Folder) -> None:
+    copy_defaults(folder.descriptor, made.descriptor)
+    set_attribute(made.descriptor, OWNER_ATTRIBUTE, get_attribute(folder.descriptor, OWNER_ATTRIBUTE))
     set_mode(made.descriptor, os.fstat(folder.descriptor).st_mode & 0o777)
     for path, status in found:
         into, name = made.at(path)
@@ -66,7 +69,7 @@ def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Fol
 
 def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) -> None:
     """Hard-link files that a job wrote during the cloning into the clone. On failure they stay in the old directory."""
-    for path, status in _walk(old):
+    for path, status in old.walk():
         known = before.get(path)
         if known is None or known.st_ino != status.st_ino:
             with suppress(OSError):
@@ -77,18 +80,6 @@ def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) ->
                 if there and known and there.st_ino == known.st_ino:
                     os.unlink(name, dir_fd=into)
                 os.link(name, name, src_dir_fd=old.at(path)[0], dst_dir_fd=into, follow_symlinks=False)
-
-
-def _walk(folder: Folder) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield all entries, each directory before its contents."""
-    waiting = [""]
-    while waiting:
-        above = waiting.pop()
-        for path in [joined(above, name) for name in os.listdir(folder.inner(above))]:
-            status = folder.status(path)
-            if status:
-                yield path, status
-                waiting += [path] * stat.S_ISDIR(status.st_mode)
 
 
 def identity(status: os.stat_result) -> str:
@@ -107,7 +98,7 @@ def _prune(state: int) -> None:
 def _remove_known(state: int, name: str, known: set[str]) -> None:
     """Delete an old clone's `known` or multiply linked files. Re-stat before each unlink: both links may be in it."""
     with Folder(descend(state, name)) as folder:
-        for path, status in reversed(list(_walk(folder))):
+        for path, status in reversed(list(folder.walk())):
             with suppress(OSError):
                 above, last = folder.at(path)
                 if stat.S_ISDIR(status.st_mode):

@@ -12,7 +12,7 @@ import os
 from contextlib import suppress
 from typing import Any, Mapping, NamedTuple
 
-from node.mirror.endpoint.folder import READING, joined
+from node.mirror.endpoint.folder import READING, Folder, descend, joined
 
 NAME = "ledger"
 SPARE_ROWS = 10_000  # the file is compacted at twice the live rows plus this many
@@ -106,3 +106,12 @@ class SyncIndex:
                 os.fsync(file.fileno())
         os.rename(f"{NAME}.new", NAME, src_dir_fd=state, dst_dir_fd=state)
         self._first, self._read_bytes, self._written_rows = first, size, len(self.rows)
+
+
+def read_index(state: str) -> SyncIndex:
+    """Read the index of a state directory, which need not exist. Raises OSError."""
+    index = SyncIndex()
+    if os.path.isdir(state):
+        with Folder(descend(None, state)) as folder:
+            index.catch_up(folder.descriptor)
+    return index

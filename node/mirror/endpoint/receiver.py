@@ -8,7 +8,7 @@ from contextlib import ExitStack, nullcontext, suppress
 from typing import Callable
 
 from node.mirror.endpoint.channel import Channel, EndpointError, Head, reason
-from node.mirror.endpoint.commit import DATABASE_IN_USE, Commit
+from node.mirror.endpoint.commit import DATABASE_IN_USE, OPEN_THERE, Commit
 from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Destination
 from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
 from node.mirror.endpoint.generations import clone_and_swap
@@ -54,13 +54,13 @@ class Receiver:
                 with ExitStack() as stack:
                     self._place.enter(stack)
                     self.batch = Batch(self._place, stack)
-                    while self._answer(self.batch, head, body):
+                    while self._answer(self.batch, head, body, stack):
                         head, body = self._channel.receive()
             except OSError as error:
                 raise self._rejection(error) from None
             self.batch = None
 
-    def _answer(self, batch: Batch, head: Head, body: bytes) -> bool:
+    def _answer(self, batch: Batch, head: Head, body: bytes, stack: ExitStack) -> bool:
         """Handle one message. Return whether the batch continues."""
         do, send = head["do"], self._channel.send
         if do == "offer":
@@ -78,6 +78,8 @@ class Receiver:
                 self._place.index.follow_disks(self._place.state, head.get("disks", {}))
             gone = batch.without_moving(head["gone"]) if head.get("last") else head["gone"]
             outcome = batch.commit(gone, head["complete"])
+            if head.get("last"):
+                stack.close()  # the tree must be clean when the sender's command ends
             self._published(outcome)
             send(outcome._asdict())
         else:
@@ -90,7 +92,7 @@ class Batch:
 
     def __init__(self, place: Destination, stack: ExitStack) -> None:
         self._place, self._dry = place, place.options.dry
-        self._space = SpaceBudget(place)
+        self._budgets: dict[str, SpaceBudget] = {}  # by staging area
         if not self._dry:
             self._staging = Staging(place, stack)
         self._offered: set[str] = set()
@@ -115,7 +117,10 @@ class Batch:
         for path, fields in entries.items():
             try:
                 self._place.require_writable(path)
-                want = self._want(path, Entry._make(fields[:5]))
+                entry = Entry._make(fields[:5])
+                if entry.kind == FOLDER and not self._dry:
+                    self._place.migrate_nested(path)
+                want = self._want(path, entry)
                 if want:
                     wants[path] = want
             except OSError as error:
@@ -153,9 +158,15 @@ class Batch:
             if not place.access.guest:
                 self._rows[path] = Row(place.writer, there, *entry[2:], place.stamp(status))
             return None
-        if place.folder.is_database_in_use(path):
-            raise OSError(DATABASE_IN_USE)
+        self._require_unused(path, entry, status)
         return self._expect(path, entry, CHANGED if ours else CONFLICT, (path, status, there))
+
+    def _require_unused(self, path: str, entry: Entry, status: os.stat_result) -> None:
+        """Refuse a file before it is sent. The commit checks again."""
+        if self._place.folder.is_database_in_use(path):
+            raise OSError(DATABASE_IN_USE)
+        if entry.kind == FILE and self._place.folder.is_being_written(path, status):
+            raise OSError(OPEN_THERE)
 
     def _want_new(self, path: str, entry: Entry) -> Want:
         place = self._place
@@ -183,10 +194,16 @@ class Batch:
             partial_bytes if like == path and want.digest else max(partial_bytes, self._sparse.get(path, entry.size))
         )
         if taken > partial_bytes:
-            self._space.take(taken - partial_bytes, entry.size)
+            self._budget(path).take(taken - partial_bytes, entry.size)
         self._wanted[path] = taken, like, stamp
         self.total_bytes += entry.size
         return want
+
+    def _budget(self, path: str) -> SpaceBudget:
+        area = self._place.root if self._dry else self._staging.areas.of(path).path
+        if area not in self._budgets:
+            self._budgets[area] = SpaceBudget(area, self._place.access)
+        return self._budgets[area]
 
     def unoffered(self) -> list[str]:
         return [path for path in self._place.index.rows if path not in self._offered and self._place.own_row(path)]
@@ -221,7 +238,7 @@ class Batch:
     def _make_space(self, path: str, size: int) -> None:
         taken, like, stamp = self._wanted[path]
         if size > taken:
-            self._space.take(size - taken, size)
+            self._budget(path).take(size - taken, size)
             self._wanted[path] = size, like, stamp
 
     def _take_own(self, path: str, entry: Entry, digest: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from contextlib import suppress
 from hashlib import sha256
@@ -19,6 +20,7 @@ from node.mirror.endpoint.disk import (
     hints_of,
     pieces,
 )
+from node.mirror.endpoint.fetched import FETCHED, FetchedFiles
 from node.mirror.endpoint.folder import ABSENT, Folder, is_git_metadata
 from node.mirror.endpoint.source_file import BEING_WRITTEN, SourceFile
 from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
@@ -79,6 +81,7 @@ class Sender:
         entries = {path: entry for path, entry in sorted(found.items()) if entry}
         outcome = Outcome({}, {}, {})
         wants = self._offer(entries, outcome)
+        self._fetched = FetchedFiles()
         missing = [path for path in found if path not in entries]
         if paths is None and self._options.mirror:
             missing = self.channel.ask({"do": "unoffered"})["paths"]
@@ -135,7 +138,9 @@ class Sender:
         for path, want in wants.items():
             entry, before = entries[path], self.done_bytes
             try:
-                if self._options.dry:
+                if want.change == CONFLICT and self._is_outdated_copy(folder, path, entry, want):
+                    outcome.left[path] = FETCHED
+                elif self._options.dry:
                     self._predict(folder, path, entry, want, outcome)
                 elif recent and not want.digest and (found := recent.find(folder, path, entry)):
                     self._add(path, entry, INLINE, *found)
@@ -147,6 +152,14 @@ class Sender:
                     outcome.left[path], complete = reason(error), False
             self.done_bytes = before + entry.size
         return complete
+
+    def _is_outdated_copy(self, folder: Folder, path: str, entry: Entry, want: Want) -> bool:
+        """Return whether a mirror would replace the destination's own file with a fetched one that differs."""
+        real = os.path.join(self._tree.root, self._tree.only or path)
+        if not (self._options.mirror and entry.kind == FILE and self._fetched.has(real, entry)):
+            return False
+        with SourceFile(folder, path, growing=False) as source:
+            return not want.digest or self._digest(source) != want.digest
 
     def _predict(self, folder: Folder, path: str, entry: Entry, want: Want, outcome: Outcome) -> None:
         if entry.kind == FILE:

@@ -18,6 +18,7 @@ from node.mirror.endpoint.destination import Destination, options_of
 from node.mirror.endpoint.globs import Matches, split_glob
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
+from node.mirror.endpoint.state import resolve_kept
 from node.mirror.endpoint.tree import Tree
 from node.mirror.endpoint.user_lists import DESTINATIONS, add_to_list
 
@@ -70,11 +71,12 @@ def _receive(channel: Channel, request: Head, access: Access) -> None:
     if place.options.mirror and not (place.options.dry or access.who):  # an agent knows where its mirrors may write
         add_to_list(DESTINATIONS, place.path)
     receiver = Receiver(channel, place, partial(_log_commit, place))
-    channel.send({"path": place.path, "owner": place.owner})
+    channel.send({"path": place.path, "owner": place.owner, "state": place.state_path})
     receiver.serve()
 
 
 def _send(channel: Channel, request: Head, access: Access) -> None:
+    request["path"], access = resolve_kept(request["path"], access)
     access.resolve(request["path"], READ)  # before anything reveals whether the path exists
     typed, pattern = split_glob(request["path"], access)
     path, follow = access.resolve(typed, READ), bool(request.get("follow"))

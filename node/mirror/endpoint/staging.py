@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from contextlib import ExitStack, suppress
 from hashlib import sha256
 from typing import NamedTuple
 
+from node.mirror.endpoint.access import Access
 from node.mirror.endpoint.attributes import set_mode, set_mtime
 from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.disk import (
@@ -19,13 +19,14 @@ from node.mirror.endpoint.disk import (
     data_runs,
     hints_of,
     sync_all,
+    sync_and_close,
     write_at,
 )
-from node.mirror.endpoint.folder import LISTING, READING, descend
+from node.mirror.endpoint.folder import READING, descend
+from node.mirror.endpoint.moves import nearest_folder
+from node.mirror.endpoint.staging_areas import PARTIAL, StagingAreas
 from node.mirror.endpoint.tree import Entry
 
-PARTIAL = "partial-"
-PARTIAL_SECONDS_MAX = 7 * 86_400  # a partial file is unlikely to be resumed after this long
 SYNCED_SINGLY_MAX = 32  # up to this many are fsynced one by one, because `syncfs` also waits for a trainer's writes
 DAMAGED = "it changed while it was put together"
 _MAKING = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
@@ -35,13 +36,12 @@ class Staged(NamedTuple):
     entry: Entry
     digest: str
     name: str = ""  # file name in staging; empty for a directory
+    folder: int = -1  # the descriptor of its staging area
 
 
 class SpaceBudget:
-    def __init__(self, place: Destination) -> None:
-        there, access = place.root, place.access
-        while not os.path.exists(there):
-            there = os.path.dirname(there)
+    def __init__(self, path: str, access: Access) -> None:
+        there = nearest_folder(path)
         disk = os.statvfs(there)
         self._free, used = disk.f_bavail * disk.f_frsize, (disk.f_blocks - disk.f_bfree) * disk.f_frsize
         share = 1 - access.cap_percent / 100 if os.stat(there).st_dev == access.capped_device else 0
@@ -60,57 +60,54 @@ class Staging:
     """Holds the incoming files of one sync. Afterwards only partial large files are kept, so that they can resume."""
 
     def __init__(self, place: Destination, stack: ExitStack) -> None:
-        with suppress(FileExistsError):
-            os.mkdir("staging", 0o700, dir_fd=place.state)
-        self.descriptor = os.open("staging", LISTING, dir_fd=place.state)
-        stack.callback(os.close, self.descriptor)
-        stack.callback(self._sweep)
-        self._sweep()
+        self.areas = StagingAreas(place, stack)
         self.ready: dict[str, Staged] = {}
         self._count = 0
 
-    def _sweep(self) -> None:
-        with suppress(FileNotFoundError):
-            for name in os.listdir(self.descriptor):
-                age = time.time() - os.lstat(name, dir_fd=self.descriptor).st_ctime
-                if not name.startswith(PARTIAL) or age > PARTIAL_SECONDS_MAX:
-                    os.unlink(name, dir_fd=self.descriptor)
-
-    def _next_name(self) -> str:
+    def _next(self, path: str, entry: Entry, digest: str) -> Staged:
         self._count += 1
-        return str(self._count)
+        area = self.areas.of(path)
+        return Staged(entry, digest, area.name(str(self._count)), area.descriptor)
+
+    def partial(self, path: str) -> tuple[str, int]:
+        """Return the name and the directory of the file in which a large file is assembled."""
+        area = self.areas.of(path)
+        return area.name(partial_name(path)), area.descriptor
 
     def partial_bytes(self, path: str) -> int:
+        name, folder = self.partial(path)
         with suppress(FileNotFoundError):
-            return os.lstat(partial_name(path), dir_fd=self.descriptor).st_size
+            return os.lstat(name, dir_fd=folder).st_size
         return 0
 
     def drop_partial(self, path: str) -> None:
-        with suppress(FileNotFoundError):
-            os.unlink(partial_name(path), dir_fd=self.descriptor)
+        for area in self.areas.opened():
+            with suppress(FileNotFoundError):
+                os.unlink(area.name(partial_name(path)), dir_fd=area.descriptor)
 
     def add_link(self, path: str, entry: Entry, digest: str) -> None:
-        name = self._next_name()
-        os.symlink(entry.mark, name, dir_fd=self.descriptor)
-        self.ready[path] = Staged(entry, digest, name)
+        staged = self._next(path, entry, digest)
+        os.symlink(entry.mark, staged.name, dir_fd=staged.folder)
+        self.ready[path] = staged
 
     def add_small(self, path: str, entry: Entry, digest: str, content: bytes) -> None:
         if sha256(content).hexdigest() != digest:
             raise OSError(DAMAGED)
-        name = self._next_name()
-        descriptor = os.open(name, _MAKING | os.O_EXCL, 0o600, dir_fd=self.descriptor)
+        staged = self._next(path, entry, digest)
+        descriptor = os.open(staged.name, _MAKING | os.O_EXCL, 0o600, dir_fd=staged.folder)
         try:
             write_at(descriptor, content, 0)
             set_mode_and_mtime(descriptor, entry)
         finally:
             os.close(descriptor)
-        self.ready[path] = Staged(entry, digest, name)
+        self.ready[path] = staged
 
     def sync(self) -> None:
-        names = [staged.name for staged in self.ready.values() if staged.entry.size]
-        if len(names) <= SYNCED_SINGLY_MAX or not sync_all(self.descriptor):
-            for name in names:
-                _sync(os.open(name, READING, dir_fd=self.descriptor))
+        for area in self.areas.opened():
+            names = [each.name for each in self.ready.values() if each.entry.size and each.folder == area.descriptor]
+            if len(names) <= SYNCED_SINGLY_MAX or not sync_all(area.descriptor):
+                for name in names:
+                    sync_and_close(os.open(name, READING, dir_fd=area.descriptor))
 
 
 class Assembly:
@@ -119,7 +116,8 @@ class Assembly:
     def __init__(self, staging: Staging, path: str, basis: int | None) -> None:
         self.path, self._staging, self._basis = path, staging, basis
         try:
-            self._descriptor = os.open(partial_name(path), _MAKING, 0o600, dir_fd=staging.descriptor)
+            self._name, self._folder = staging.partial(path)
+            self._descriptor = os.open(self._name, _MAKING, 0o600, dir_fd=self._folder)
         except OSError:
             if basis is not None:
                 os.close(basis)
@@ -166,7 +164,7 @@ class Assembly:
             raise OSError(DAMAGED)
         os.ftruncate(self._descriptor, entry.size)
         set_mode_and_mtime(self._descriptor, entry)
-        self._staging.ready[self.path] = Staged(entry, digest, partial_name(self.path))
+        self._staging.ready[self.path] = Staged(entry, digest, self._name, self._folder)
 
 
 def partial_name(path: str) -> str:
@@ -178,18 +176,8 @@ def set_mode_and_mtime(descriptor: int, entry: Entry) -> None:
     set_mtime(descriptor, entry.mtime_ns)
 
 
-def sync_folders(root: int, folders: set[str]) -> None:
-    if len(folders) <= SYNCED_SINGLY_MAX or not sync_all(root):
+def sync_folders(root: int, folders: set[str], spans_mounts: bool = False) -> None:
+    if spans_mounts or len(folders) <= SYNCED_SINGLY_MAX or not sync_all(root):
         for folder in folders:
             with suppress(FileNotFoundError, NotADirectoryError):
-                _sync(descend(root, folder))
-
-
-def _sync(descriptor: int) -> None:
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems cannot fsync a directory
-            raise
-    finally:
-        os.close(descriptor)
+                sync_and_close(descend(root, folder))

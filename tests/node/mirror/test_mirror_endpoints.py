@@ -7,7 +7,6 @@ import shutil
 import sqlite3
 import sys
 import tempfile
-import time
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
@@ -22,7 +21,7 @@ from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointEr
 from node.mirror.endpoint.receiver import CHANGED_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.workflows.mirror_output import remarks
-from tests.support.mirrors import far_end, mirrored, read, write
+from tests.support.mirrors import far_end, mirrored, read, state_of, write
 
 MIB = 1 << 20
 LARGE = Random(1).randbytes(6 * MIB + 17)
@@ -84,7 +83,7 @@ def test_no_edit_at_the_destination_is_lost_under_random_changes(here: Path, the
         theirs = set(read(there).values()) - ours
         left = mirrored(here, there).outcome.left
         found = read(there)
-        assert theirs <= set(found.values())
+        assert theirs <= {*found.values(), *read(state_of(there)).values()}
         differing = {path for path, content in read(here).items() if content and found.get(path) != content}
         assert differing == {path for path in left if not (here / path).is_dir()}
 
@@ -97,14 +96,8 @@ def test_a_conflict_copy_is_kept_even_if_size_and_mtime_are_unchanged(here: Path
         write(there, {"a": b"far"})
         os.utime(there / "a", ns=(before.st_atime_ns, before.st_mtime_ns))
     kept = mirrored(write(here, {"a": b"near"}), there, whole=whole).outcome.kept
-    assert read(there) == {"a": b"near", kept["a"]: b"far", "lib/b": b"two"}
-
-
-def test_a_file_open_at_the_destination_is_kept_as_a_conflict_copy(here: Path, there: Path) -> None:
-    with (there / "a").open("ab") as log:
-        kept = mirrored(write(here, {"a": b"near"}), there).outcome.kept
-        log.write(b" more")
-    assert read(there)[kept["a"]] == b"one more"
+    assert read(there) == {"a": b"near", "lib/b": b"two"}
+    assert (there / kept["a"]).read_bytes() == b"far"
 
 
 def test_unreadable_and_unwritable_paths_are_reported_and_the_rest_is_synced() -> None:
@@ -197,7 +190,7 @@ def test_an_interrupted_transfer_exposes_nothing_and_resumes(here: Path, there: 
 
     assert mirrored(write(here, {"large": LARGE, "a": b"new"}), there, pace=cutting).state == "away"
     assert read(there) == {"a": b"one", "lib/b": b"two"}
-    with next((there / STATE / "staging").iterdir()).open("r+b") as partial:
+    with next((state_of(there) / "staging").iterdir()).open("r+b") as partial:
         partial.write(b"rotten")
     assert mirrored(here, there).facts()["bytes"] < 2.1 * MIB
     assert read(there) == read(here)
@@ -249,7 +242,7 @@ def test_an_open_database_is_sent_as_a_snapshot_and_never_replaces_an_open_one(h
 
 def test_a_receiver_that_crashed_after_its_renames_recognizes_its_files(here: Path, there: Path) -> None:
     mirrored(write(here, {"a": b"second"}), there)
-    book = there / STATE / index.NAME
+    book = state_of(there) / index.NAME
     book.write_bytes(book.read_bytes()[:-20])
     mirrored(write(here, {"a": b"the third"}), there)
     assert read(there) == read(here)
@@ -259,7 +252,7 @@ def test_a_lost_index_resends_nothing_and_a_long_one_is_compacted(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mirrored(write(here, {"large": LARGE}), there)
-    book = there / STATE / index.NAME
+    book = state_of(there) / index.NAME
     book.write_bytes(Random(2).randbytes(5000))
     assert mirrored(here, there).facts()["bytes"] < 3_000
     monkeypatch.setattr(index, "SPARE_ROWS", 0)
@@ -293,7 +286,8 @@ def test_a_destination_belongs_to_one_mirror_until_a_takeover(here: Path, there:
     other = write(here.parent / "other", {"a": b"mine"})
     assert f"{here}; choose another destination, or pass --take-over" in mirrored(other, there).why
     kept = mirrored(other, there, take_over=True).outcome.kept
-    assert read(there) == {"a": b"mine", kept["a"]: b"one", "lib/b": b"two"}
+    assert read(there) == {"a": b"mine", "lib/b": b"two"}
+    assert (there / kept["a"]).read_bytes() == b"one"
     assert mirrored(here, there).state == "refused"
 
 
@@ -332,7 +326,7 @@ def test_a_file_that_does_not_fit_is_skipped_and_the_rest_is_synced(
     monkeypatch.setattr(staging, "write_at", full)
     assert mirrored(here, there).outcome.left == {"a": "No space left on device"}
     assert read(there) == {"a": b"one", "lib/b": b"two", "small": b"fits"}
-    assert os.listdir(there / STATE / "staging") == []
+    assert os.listdir(state_of(there) / "staging") == []
 
 
 def test_a_whole_swap_preserves_the_files_and_results_of_a_running_job(here: Path, there: Path) -> None:
@@ -369,16 +363,11 @@ def test_two_mirrors_saving_one_file_at_once_do_not_overwrite_the_saved_copy(
         mirrored(inner, there / "lib")
         link(*names, **options)
 
-    monkeypatch.setattr(time, "strftime", lambda *_: "NOW")
     monkeypatch.setattr(os, "link", link_after_the_inner)
     mirrored(write(here, {"lib/b": b"the outer one's"}), there)
-    assert read(there)["lib/b.conflict-NOW"] == b"somebody's work"
-    mirrored(here, there)
-    assert sorted(read(there / "lib").items()) == [
-        ("b", b"the outer one's"),
-        ("b.conflict-NOW", b"somebody's work"),
-        ("b.conflict-NOW-2", b"the inner one's"),
-    ]
+    assert read(there / "lib") == {"b": b"the outer one's"}
+    assert b"somebody's work" in read(state_of(there / "lib")).values()
+    assert b"the inner one's" in read(state_of(there)).values()
 
 
 def test_a_whole_swap_waits_for_every_file(here: Path, there: Path) -> None:

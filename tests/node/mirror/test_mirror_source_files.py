@@ -18,7 +18,7 @@ from node.mirror.outputs import outputs
 from node.mirror.runs import SERIES, Selection, SendGroup, send_groups
 from tests.node.mirror import test_mirror_endpoints
 from tests.support.loop_disks import MIB, loop_disk
-from tests.support.mirrors import git, mirrored, read, write
+from tests.support.mirrors import git, mirrored, read, state_of, write
 
 here, there = test_mirror_endpoints.here, test_mirror_endpoints.there
 
@@ -55,7 +55,7 @@ def test_unmounting_a_disk_inside_the_source_loses_nothing(here: Path, there: Pa
 def test_a_send_keeps_the_result_that_it_replaces(here: Path, tmp_path: Path) -> None:
     for content in (b"first", b"good", b""):
         mirrored(write(here, {"lib/b": content}), tmp_path / "backup", mirror=False, delete=False)
-    assert read(tmp_path / "backup" / STATE / "previous") == {"lib/b": b"good"}
+    assert read(state_of(tmp_path / "backup") / "previous") == {"lib/b": b"good"}
     (here / "lib/b").unlink()
     for content in (b"a folder now", b"again"):
         sent = mirrored(write(here, {"lib/b/c": content}), tmp_path / "backup", mirror=False, delete=False)

@@ -20,13 +20,14 @@ from node.objectstore.locations import read_location
 from node.objectstore.values import Info
 from node.transfer import upload_dir
 from node.transfer.directions import FromFolder
-from node.transfer.download_dir import DownloadPath
+from node.transfer.download_dir import DownloadPath, DownloadState
 from node.transfer.jobs import TransferJob
 from node.transfer.local import download
 from node.transfer.partition import Entry
 from tests.support.agents import GENEROUS_SECONDS, one_sentence
 from tests.support.buckets import Store, azure_store, s3_store
 from tests.support.gates import Asked, Reply, error
+from tests.support.mirrors import state_of
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
 FILES = some_files(40)
@@ -121,7 +122,7 @@ def test_a_killed_transfer_exposes_no_partial_file_and_resumes(
     command.process.kill()
     command.ended()
     killed.set()
-    assert "large" not in (contents_of(tmp_path) if down else store.contents(url))
+    assert not (os.listdir(tmp_path) if down else store.contents(url))
     assert moved(store, *places)["moved_bytes"] == len(LARGE["large"]) - 16 * MIB
     assert contents_of(tmp_path) == store.contents(url) == LARGE
 
@@ -147,23 +148,20 @@ def test_keys_stay_inside_the_folder(store: Store, url: str, tmp_path: Path, mon
     assert sorted(failure.name for failure in download(read_location(url), target)) == sorted(odd)
     assert contents_of(outside) == {"a": b"a"}
     assert sorted(path.name for path in tmp_path.iterdir()) == ["outside", "target"]
-    assert sorted(path.name.partition("~")[0] for path in target.iterdir()) == [
-        *("file", "folder", "good", "link", "pointer", "pointer")
-    ]
+    assert sorted(os.listdir(target)) == ["file", "folder", "good", "link", "pointer"]
+    assert [path.readlink() for path in state_of(target).glob("replaced-*/*")] == [outside / "a"]
 
 
 def test_a_file_replaced_by_a_download_is_kept_and_reported(store: Store, url: str, tmp_path: Path) -> None:
     store.write(f"{url}/a", b"theirs")
     done = Command(store.env, url, fill(tmp_path, {"a": b"my own"})).ended()
-    (kept,) = tmp_path.glob("a~*")
-    assert (contents_of(tmp_path), f"is kept as {kept}" in done.stdout) == (
-        {"a": b"theirs", kept.name: b"my own"},
-        True,
-    )
-    kept.unlink()
+    (kept,) = state_of(tmp_path).glob("replaced-*/a")
+    assert (contents_of(tmp_path), kept.read_bytes()) == ({"a": b"theirs"}, b"my own")
+    assert f"is kept as {kept}" in done.stdout
     store.write(f"{url}/a", b"newest")
     moved(store, url, tmp_path, "--overwrite")
     assert contents_of(tmp_path) == {"a": b"newest"}
+    assert list(state_of(tmp_path).glob("replaced-*/a")) == [kept]
 
 
 def test_a_corrupt_download_is_not_renamed_into_place(store: Store, url: str, tmp_path: Path) -> None:
@@ -245,7 +243,8 @@ def test_an_edit_that_keeps_size_and_mtime_is_kept_too(store: Store, url: str, t
     before = (tmp_path / "a").stat()
     os.utime(fill(tmp_path, {"a": b"my own"}) / "a", ns=(before.st_atime_ns, before.st_mtime_ns))
     moved(store, url, tmp_path)
-    assert sorted(contents_of(tmp_path).values()) == [b"my own", b"theirs"]
+    assert contents_of(tmp_path) == {"a": b"theirs"}
+    assert [path.read_bytes() for path in state_of(tmp_path).glob("replaced-*/a")] == [b"my own"]
 
 
 def test_a_database_in_use_is_not_replaced(store: Store, url: str, tmp_path: Path) -> None:
@@ -384,7 +383,8 @@ def test_nodes_agree_on_the_version_of_a_file_with_a_writer(tmp_path: Path) -> N
 
 
 def test_a_download_is_published_where_times_cannot_be_set(tmp_path: Path) -> None:
-    with closing(DownloadPath(str(tmp_path), "a", login_access(), make=True)) as target:
+    state = DownloadState(str(tmp_path), str(tmp_path), login_access())
+    with closing(DownloadPath(str(tmp_path), "a", login_access(), state)) as target:
         descriptor, name = target.temp_file()
         with open(descriptor, "wb", buffering=0) as file, patch("os.utime", side_effect=OSError(errno.EPERM, "")):
             file.write(b"one")
