@@ -20,6 +20,7 @@ import os
 import platform
 import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 from hashlib import sha256
@@ -97,13 +98,16 @@ def build(machine: str, out: Path) -> Path:
     with tempfile.TemporaryDirectory(prefix="spore-standalone-") as name:
         work = Path(name).resolve()
         tree, native = work / "tree", platform.machine()
+        _progress(1, "downloading Python from conda-forge")
         for each in {machine, native}:
             asyncio.run(_install_python(MACHINES[each], work / each))
         python = work / native / "bin/python"  # its bytecode is the same for all machine types
         _copy_python(work / machine, tree)
         if machine == native and shutil.which("strip"):  # two thirds of the interpreter are debugging symbols
             _run("strip", "--strip-debug", tree / "libexec/python")
+        _progress(2, "building spore and downloading its dependencies")
         _install_spore(python, machine, work / "wheels", tree)
+        _progress(3, "copying libraries and compiling")
         _copy_libraries(work / machine, tree)
         _erase_prefix(work / machine, tree)
         # These caches stay valid whatever times the files get when they are unpacked.
@@ -115,7 +119,12 @@ def build(machine: str, out: Path) -> Path:
         (tree / "bin/spore").chmod(0o755)
         if machine == native:
             _run(tree / "libexec/python", "-I", "-c", "import node.daemon, node.cli.app, numpy, zstandard")
+        _progress(4, "writing the archive")
         return _pack(tree, _release_name(work / "wheels", work / native), machine, out)
+
+
+def _progress(step: int, action: str) -> None:
+    print(f"[{step}/4] {action}", file=sys.stderr)
 
 
 async def _install_python(subdir: str, prefix: Path) -> None:

@@ -140,6 +140,7 @@ LogEvent = Literal[
     "alert_sent",  # An alert was delivered.
     "alert_failed",  # The delivery of an alert failed, and will be retried.
     "alerts_invalid",  # `alerts.yaml` cannot be used.
+    "ssh_tunnel",  # A tunnel of `spore invite --ssh` has connected or failed.
     "renewed",  # The certificate was renewed.
     "not_renewed",  # The renewal of the certificate failed.
     "renewal-refused",  # This issuer refused a renewal.

@@ -43,11 +43,13 @@ from node.bulk.server import BulkServer, Hooks
 from node.bulk.transfers import TransferHooks, Transfers
 from node.config.local_host import on_this_machine, root_of, unexpanded_root
 from node.config.reloading import needing_restart, overridden
+from node.config.tunnel_routes import stored_tunnel, tunnel_routes
 from node.dbsearch.copies import Copies
 from node.dbsearch.queries import answer
 from node.directories.service import Directories
 from node.enrollment.enrollment import Enrollment
 from node.enrollment.membership import membership_in
+from node.enrollment.ssh_tunnels import SshTunnels
 from node.enrollment.token_role import stored_role
 from node.host.cloud_detection import detect
 from node.ingest.ingestor import Ingestor
@@ -143,6 +145,8 @@ class Agent(AgentContext):
         self.compared_places: set[Place] = set()  # see `node.agent.verifier.root.rewritten_files`
         self.late_finishes = LateFinishes(self, self.runs, self.watches, self.is_snapshot_durable)
         self.tunnels = Tunnels(self)
+        self.ssh_tunnels = SshTunnels(self, lambda: self._told)
+        self.tunnel_routes = tunnel_routes(fleet, stored_tunnel(directory))
         self.deliveries = Deliveries(self)
         self.speculative_uploader = SpeculativeUploader(self)
         self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
@@ -181,6 +185,7 @@ class Agent(AgentContext):
         await self.watches.start()
         note_node(self.directory)
         self.spawn(self.persist(self.run_monitor.follow), permanent="periodic: run_monitor")
+        await self.ssh_tunnels.start()
         self.enrollment.start()
         self.absent_content.refresh()
         self.spawn(self.persist(self.absent_content.follow))
@@ -533,6 +538,7 @@ class Agent(AgentContext):
                 Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")
             )
         self._told = fleet
+        self.tunnel_routes = tunnel_routes(fleet, stored_tunnel(self.directory))
         for message in self.not_applied():
             self.report(Report("warning", "not_applied", message))
         routing = self.fleet.routing_for(self.node)

@@ -98,7 +98,7 @@ class EffectExecutor:
             case f.CutPull():
                 self.context.transfers.pulling.cut(effect.number)
             case f.Dial():
-                self.context.sessions.dial(effect.peer, effect.address)
+                self.context.sessions.dial(effect.peer, self.context.tunnel_routes.get(effect.peer, effect.address))
             case f.Hangup():
                 self.context.sessions.hangup(effect.peer, effect.why)
             case f.Admit():

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         RepairStatus,
         RunAttention,
         ScrubStatus,
+        SshTunnel,
         StoreStatus,
         Survival,
         Totals,
@@ -507,6 +508,7 @@ class Status(TypedDict):
     scrub: ScrubStatus
     port: int
     issuers: str  # a warning if fewer than two nodes can issue certificates; otherwise empty
+    ssh_tunnels: list[SshTunnel]  # those of `spore invite --ssh`
     shut_out: str  # why the other nodes reject this one, and how to rejoin; empty if they do not
     runs: list[RunAttention]
     config: ConfigStatus

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.enrollment.join import second_node_of
+from node.enrollment.join import second_node_of, tunnel_advice
 from node.host.atomic_files import replace_file
 from node.network.listener import INSTALL_PATH
 from node.pki.tokens import Token, parse_token
@@ -35,7 +35,8 @@ _DOWNLOAD = (
     'echo "$e"|grep -om1 "spore: .*"&&exit',  # the issuer's refusal
     'echo "$e"|sed -En "s/[^ ]*@//;/^(curl|wget):|failed|rror|ERROR|writ/p"',  # without the proxy's credentials
     'echo "$e"|grep -qi writ||'  # a full disk
-    'echo "spore: the issuer at $_a is down or unreachable${_x:+ through the proxy, which may allow only port 443}"',
+    'echo "spore: the issuer at $_a is down or unreachable'
+    '${_x:+ through the proxy, which may allow only port 443}; $_h"',
     "exit 1",
 )
 # The request has the token's digest, and not the token, because nothing has authenticated the server. The text has
@@ -80,7 +81,7 @@ def install_command(bundles: list[Bundle], token: str, variables: Mapping[str, s
     script = _script(bundles, parsed, limit)
     digest = hashlib.sha256(script).hexdigest()
     replace_file(bundles[0].path.with_name(digest), script, concurrent=True)
-    steps = ";".join([f"_d={digest}", f"_a={parsed.addresses[0]}", *_STEPS])
+    steps = ";".join([f"_d={digest}", f"_a={parsed.addresses[0]}", f'_h="{tunnel_advice(parsed)}"', *_STEPS])
     settings = [f"{name}={value}" for name, value in {"SPORE_TOKEN": token, **variables}.items()]
     return shlex.join(["env", *settings, "sh", "-c", steps, "spore"])
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
+from node.config.tunnel_routes import TunnelEnd, tunnel_routes
 from node.enrollment.token_role import check_role
 from node.pki.identity import Identity
 from node.pki.token_entries import TokenEntry
@@ -30,6 +31,7 @@ class Terms:
     write: Sequence[str] = ()
     quota_bytes: int | None = None
     role: str | None = None
+    tunnel_port: int = 0  # this issuer's port on the machines that it has an SSH tunnel to
 
 
 def create_token(
@@ -49,11 +51,13 @@ def create_token(
     others = {name: host.dial_address for name, host in sorted(fleet.hosts.items()) if host.issuer}
     issuers = [(identity.node, address), *((n, there) for n, there in others.items() if there and n != identity.node)]
     names, addresses = zip(*issuers[:ADDRESSES_MAX], strict=True)
+    routes = tunnel_routes(fleet, TunnelEnd(identity.node, terms.tunnel_port)) if terms.tunnel_port else {}
     word = TokenStore(identity.folder / TOKENS_FILE).create(
         ttl_seconds=terms.ttl_seconds,
         uses=terms.uses,
         ephemeral=ephemeral,
-        addresses=addresses,
+        addresses=list(map(routes.get, names, addresses)),
+        is_tunneled=bool(routes),
         ca_pin=identity.ca_pin,
         cluster=fleet.cluster,
         issuer=identity.node,

@@ -18,8 +18,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from node.config.tunnel_routes import store_tunnel
 from node.enrollment.data_directory import why_unusable
-from node.enrollment.host_entry import PORTS_MAX, Whereabouts
+from node.enrollment.host_entry import NO_ADDRESS, PORTS_MAX, Whereabouts
 from node.enrollment.installed_config import HOSTS_FILE, write_hosts_file, write_installed
 from node.enrollment.membership import note_join
 from node.enrollment.token_role import store_role
@@ -105,6 +106,7 @@ def join_cluster(
             write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
             write_installed(directory, granted.config)
             store_role(directory, parsed.role)
+            store_tunnel(directory, parsed.tunnel)
             _forget(directory, node)
             identity = install_identity(
                 directory,
@@ -157,6 +159,7 @@ def install_grant(
     """Install the result of `request_rejoin`. `forgets` clears the replicated rows, and needs a stopped agent."""
     write_hosts_file(directory, granted.hosts_file, REPLACED_SUFFIX)
     write_installed(directory, granted.config)
+    store_tunnel(directory, token.tunnel)
     if token.role:
         store_role(directory, token.role)
     if forgets:
@@ -206,7 +209,7 @@ def _stopped(directory: Path) -> Iterator[None]:
 def _question(token: Token, node: str, csr: bytes, stated: Whereabouts) -> dict[str, object]:
     usual = range(PORT_DEFAULT, PORT_DEFAULT + PORTS_MAX)
     where = {
-        "address": stated.address,
+        "address": stated.address or (NO_ADDRESS if token.is_tunneled else ""),  # a tunnel shows only loopback
         "ports": stated.ports or [*filter(is_free_port, usual)],
         "laptop": stated.laptop,
         "limit": stated.limit,
@@ -225,7 +228,7 @@ def _ask_issuers(
             return _ask_at(issuer, address, token, question, clock)
         except IssuerRequestError as error:
             problems.append(str(error))
-            if address.startswith("127."):  # `spore init` falls back to loopback without a default route
+            if address.startswith("127.") and not token.is_tunneled:  # `spore init` uses it without a default route
                 problems.append(
                     f"if {issuer} is another machine, run `spore config set hosts.{issuer}.address HOST` and "
                     "`spore restart` there, and invite again"
@@ -238,7 +241,16 @@ def _ask_issuers(
     if refusal is not None:
         raise JoinError("; ".join(problems), refusal.code)
     other = "to use an issuer that the token does not name, add `--issuer NAME=HOST:PORT`"
-    raise JoinError("cannot join: " + "; ".join([*problems, other]))
+    raise JoinError("cannot join: " + "; ".join([*problems, tunnel_advice(token), other]))
+
+
+def tunnel_advice(token: Token) -> str:
+    """Say what to do if no issuer can be reached. The line of `spore invite` includes this, so it has no quotes."""
+    if token.is_tunneled:
+        return (
+            f"this line needs the tunnel of spore invite --ssh HOST to this machine: see spore status on {token.issuer}"
+        )
+    return f"if {token.issuer} is behind NAT or a firewall, use spore invite --ssh HOST there"
 
 
 def _ask_at(

@@ -839,11 +839,32 @@ ROUTES: Mapping[str, Route] = {
             "write": Argument(list, None),  # globs that a guest may write
             "quota_bytes": Argument(int, None, SIZE_MAX),  # what the token's guests may store together; 2 TB by default
             "role": Argument(str, None),  # the role of nodes that the hosts file does not list
+            "tunnel_port": Argument(int, 0, 65_535),  # the `port` of the SSH tunnels through which the nodes join
         },
         owners_only=True,
     ),
     # Creates a token for one persistent node, valid for an hour.
     "invite": Route("tokens", {}, owners_only=True),
+    # Opens an SSH tunnel through which a machine reaches the cluster, and maintains it until it is closed.
+    "open_ssh_tunnel": Route(
+        "tokens",
+        {
+            "host": _TEXT,  # the tunnel's name
+            "ssh_arguments": Argument(list),  # the options and the destination for `ssh`
+            "port": Argument(int, 0, 65_535),  # this node's port on the machine; 0: the same as for other machines
+            "path": _WORD,  # `PATH` for `ssh`
+            "auth_socket": _WORD,  # `SSH_AUTH_SOCK` for `ssh`
+        },
+        owners_only=True,
+    ),
+    # Closes an SSH tunnel, and lists the others.
+    "close_ssh_tunnel": Route(
+        "tokens",
+        {
+            "host": _TEXT,  # the tunnel's name
+        },
+        owners_only=True,
+    ),
     # Lists the tokens of all issuers.
     "tokens": Route("tokens", {}, owners_only=True),
     # Changes a guest token's quota.

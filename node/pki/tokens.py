@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from node.config.tunnel_routes import TunnelEnd
 from node.host.atomic_files import FILE_MODE, replace_file
 from node.pki.token_entries import (
     TTL_SECONDS_MAX,
@@ -49,6 +50,7 @@ TOKENS_MAX = 1000  # every use reads the whole store; expired tokens are dropped
 REMEMBERED_SECONDS = 7 * 24 * 3600  # for this long, an expired token is reported as "expired" and not "unknown"
 TOKENS_FILE = "tokens.json"
 _EPHEMERAL_FLAG = 1
+_TUNNEL_FLAG = 2
 
 
 class TokenError(SporeError, ValueError):
@@ -81,6 +83,11 @@ class Token:
     ephemeral: bool
     issuers: tuple[str, ...] = ()
     role: str = ""
+    is_tunneled: bool = False  # the first address is the end of an SSH tunnel
+
+    @property
+    def tunnel(self) -> TunnelEnd | None:
+        return TunnelEnd(self.issuer, int(self.addresses[0].rpartition(":")[2])) if self.is_tunneled else None
 
     def endpoints(self) -> list[tuple[str, str]]:
         """Return the name and the address of each issuer to try."""
@@ -90,7 +97,7 @@ class Token:
         """Return the token as one word that is safe in shells, URLs and chat."""
         body = struct.pack(
             f">B{TOKEN_ID_BYTES}s{SECRET_BYTES}s{PIN_BYTES}sQ",
-            _EPHEMERAL_FLAG if self.ephemeral else 0,
+            (_EPHEMERAL_FLAG if self.ephemeral else 0) | (_TUNNEL_FLAG if self.is_tunneled else 0),
             bytes.fromhex(self.token_id),
             self.secret,
             bytes.fromhex(self.ca_pin),
@@ -170,6 +177,7 @@ def _unpack(body: bytes) -> Token:
         ephemeral,
         tuple(issuers),
         role,
+        bool(flags & _TUNNEL_FLAG),
     )
 
 
@@ -214,6 +222,7 @@ class TokenStore:
         issuers: Sequence[str] = (),
         scope: str = "",
         role: str = "",
+        is_tunneled: bool = False,
         revocations: Mapping[str, int] | None = None,
     ) -> str:
         """Create a token and store it durably. It counts as newer than all `revocations`. Raises TokenError."""
@@ -226,7 +235,9 @@ class TokenStore:
         )
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         named = tuple(issuers) if set(issuers) - {issuer} else ()
-        token = Token(tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral, named, role)
+        token = Token(
+            tuple(addresses), ca_pin, token_id, secret, cluster, issuer, expires_at, ephemeral, named, role, is_tunneled
+        )
         word = token.encode()
         entry = TokenEntry(
             salt.hex(), secret_check(salt, secret), uses, expires_at, ephemeral, created_at, issuer, scope, role=role

@@ -113,6 +113,7 @@ class AgentContext:
         self.node = identity.node
         self.env = env
         self.fleet = fleet
+        self.tunnel_routes: dict[NodeId, str] = {}  # the peers that this node dials through an SSH tunnel
         self.loop = asyncio.get_running_loop()
         self.event_log = EventLog(report)
         self.report = self.event_log.report
@@ -341,14 +342,16 @@ class AgentContext:
         self.report_from_thread(Report("error", "wrong_bytes", f"{peer}: {message} ({digest.hex()[:12]})"))
 
     def address_of(self, peer: NodeId) -> str | None:
-        """Return a peer's address: the one that it currently announces, or else the one in the hosts file."""
+        """Return a peer's address: its SSH tunnel, the one that it announces, or else the one in the hosts file."""
         member = self.core.members.alive.get(peer)
-        return (member.address if member else "") or self.fleet.host(peer).dial_address
+        return self.tunnel_routes.get(peer) or (member.address if member else "") or self.fleet.host(peer).dial_address
 
     async def renew(self) -> Reason:
         """Renew this node's TLS certificate, and return the error or "". Open connections keep the old one."""
         issuers = [(name, host.dial_address) for name, host in sorted(self.fleet.hosts.items()) if host.issuer]
-        known = [(name, address) for name, address in issuers if address and name != self.node]
+        known = [
+            (name, self.tunnel_routes.get(name, address)) for name, address in issuers if address and name != self.node
+        ]
         try:
             marked = self.fleet.host(self.node).issuer
             identity = await self.in_thread(

@@ -24,6 +24,7 @@ REQUIREMENT = "py-rattler>=0.30,<0.31"  # as in the script's header
 def build_bundle(directory: Path, machine: str) -> None:
     """Put a bundle into a data directory. Raises CommandError and OSError."""
     make_node_folder(directory)
+    print(f"building the bundle for {machine} takes a few minutes; getting the build tools", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="spore-build-") as work:
         arguments = (_source(work) / SCRIPT, "--machine", machine, "--out", directory / BUNDLES)
         if shutil.which("uv"):

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.config import load_fleet
+from node.config.tunnel_routes import stored_tunnel, tunnel_routes
 from node.enrollment.host_entry import Whereabouts
 from node.enrollment.join import JoinError, install_grant, join_cluster, request_rejoin, second_node_of
 from node.enrollment.rejoin import Rights
@@ -125,7 +126,10 @@ class Joining:
         after = describe(granted.certificate_pem)
         has_same_rights = Rights.of(before) == Rights.of(after)
         fleet = load_fleet(directory)
-        has_same_issuers = all(fleet.host(name).dial_address == address for name, address in token.endpoints())
+        routes = tunnel_routes(fleet, stored_tunnel(directory))
+        has_same_issuers = all(
+            routes.get(name, fleet.host(name).dial_address) == address for name, address in token.endpoints()
+        )
         if has_same_rights and has_same_issuers and not _changes_role(directory, token):
             return
         # See storage.manifest.rejoining. A guest passes on only its own records, and needs them for its unsent saves.

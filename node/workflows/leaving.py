@@ -15,6 +15,7 @@ from pathlib import Path
 
 from node.config import ConfigError
 from node.config.errors import StartupError
+from node.config.tunnel_routes import stored_tunnel, tunnel_routes
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.pki.identity import Identity, IdentityError
@@ -40,7 +41,12 @@ def leave_cluster(directory: Path, drain: Callable[[], object], deadline: float,
     with usage_errors(ConfigError, StartupError, IdentityError):
         identity, fleet = load_node(directory)
     unit = _removable_unit(directory)
-    issuers = {name: host.dial_address for name, host in fleet.hosts.items() if host.issuer and host.dial_address}
+    routes = tunnel_routes(fleet, stored_tunnel(directory))
+    issuers = {
+        name: routes.get(name, host.dial_address)
+        for name, host in fleet.hosts.items()
+        if host.issuer and host.dial_address
+    }
     issuers.pop(identity.node, None)
     # An ephemeral node is not removed: nobody expects it back, and a removal would end the token that others share.
     persistent = not identity.facts.ephemeral

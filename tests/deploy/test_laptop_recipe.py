@@ -1,4 +1,4 @@
-"""The guide's recipe for a laptop and one rented machine, over a real SSH connection."""
+"""Release 0.5.0's recipe with tunnel.sh for a laptop and one rented machine, over a real SSH connection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,17 @@ from tests.support.sshd import sshd_in
 pytestmark = [pytest.mark.root, pytest.mark.soak]
 until = Machine.until
 
-GUIDE = (ROOT / "docs/guides/runs.md").read_text().partition("## One rented machine and a laptop")[2]
+RECIPE = """
+laptop$ spore init --node laptop --address 127.0.0.1:7947 --limit none --start
+laptop$ uv run deploy/standalone.py
+laptop$ spore watch ~/project --name code
+laptop$ spore watch ~/datasets/shards --name dataset
+laptop$ spore invite --guest --read code --read dataset --write 'run7/*' --uses 100 --ttl 30d  # prints a long LINE
+laptop$ sh deploy/spot/tunnel.sh 7947 gpu  # leave it running; `ssh gpu` must work without a prompt
+gpu$ mkdir -p project && cd project
+gpu$ setsid LINE run --name run7 --dir outputs --input code=. --input dataset=data -- ./train.sh \
+       >>train.log 2>&1 </dev/null &
+"""
 DATA = "data" * 1_000_000
 # Saves one step for each file `go-STEP` in its directory, and finishes after the third.
 TRAINER = """#!/bin/sh
@@ -39,13 +49,12 @@ done
 
 
 def commands(prompt: str) -> list[str]:
-    block = GUIDE.partition("```console\n")[2].partition("```")[0].replace("\\\n", "")
-    return [line.split("  #")[0] for line in re.findall(rf"^{prompt}\$ (.*)", block, re.MULTILINE)]
+    return [line.split("  #")[0] for line in re.findall(rf"^{prompt}\$ (.*)", RECIPE, re.MULTILINE)]
 
 
 @contextmanager
 def rented(net: Machines, name: str, folder: Path, laptop: BareMachine) -> Iterator[tuple[BareMachine, str, int]]:
-    """Yield a machine, the laptop's `ssh` command for it, and the process group of the guide's tunnel."""
+    """Yield a machine, the laptop's `ssh` command for it, and the process group of the recipe's tunnel."""
     with bare_machine(folder) as gpu, sshd_in(folder / "sshd", net.address(name), net.inside(name)) as sshd:
         known = folder / "known_hosts"
         known.write_text(f"[{net.address(name)}]:{sshd.port} {sshd.host_key}\n")
@@ -62,7 +71,7 @@ def rented(net: Machines, name: str, folder: Path, laptop: BareMachine) -> Itera
 
 
 def start_training(gpu: BareMachine, ssh: str, line: str) -> None:
-    """Type the guide's commands into a terminal, which then hangs up."""
+    """Type the recipe's commands into a terminal, which then hangs up."""
     typed = "; ".join(commands("gpu")).replace("LINE", line)
     remote = shlex.join(["env", "-C", str(gpu.home), "-i", *map("=".join, gpu.env.items()), "sh", "-c", typed])
     words = [*shlex.split(ssh), "-tt", f"{remote}; sleep 1"]

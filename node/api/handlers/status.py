@@ -126,6 +126,7 @@ class StatusHandler:
             "scrub": agent.scrubber.facts(),
             "port": agent.listener.port,
             "issuers": self._issuers(),
+            "ssh_tunnels": agent.ssh_tunnels.facts(),
             "shut_out": rejection_reason(agent),
             "runs": await self._runs(),
             "config": agent.enrollment.configuration.facts(),

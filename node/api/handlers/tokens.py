@@ -1,4 +1,4 @@
-"""Creates, lists and revokes join tokens."""
+"""Creates, lists and revokes join tokens, and opens the SSH tunnels of invited machines."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from typing import TYPE_CHECKING
 
 from node.agent.agent import Agent
 from node.api.lookup import ask_core
+from node.config.tunnel_routes import port_for
 from node.enrollment.configuration import require_issuer
 from node.enrollment.invitations import Terms, create_token, join_command, token_row, token_rows, with_quota
+from node.enrollment.ssh_session import Login, SshError
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.pki.tokens import TokenError, TokenStoreDamagedError
-from protocol.errors import reason_of
+from protocol.errors import Code, reason_of
 from protocol.guests.quotas import changed_quota, set_quota
 from protocol.scope import ScopeError, check_quota, token_of
 
 if TYPE_CHECKING:
-    from node.ipc.json_types.nodes import Invitation, NewToken, TokenQuota, TokenRow
+    from node.ipc.json_types.nodes import Invitation, NewToken, SshTunnel, TokenQuota, TokenRow
 
 FEATURES_SECONDS = 5.0  # for the feature record of a node that has just joined to arrive
 INVITE_SECONDS = 3600.0  # fixed, because the dashboard offers this request and its URL may leak
@@ -40,17 +42,39 @@ class TokenHandler:
         write: list[str] | None,
         quota_bytes: int | None,
         role: str | None,
+        tunnel_port: int,
     ) -> NewToken:
         globs = [*(read or ()), *(write or ())]
         if not all(isinstance(glob, str) for glob in globs) or (not guest and (globs or quota_bytes is not None)):
             raise ApiError("token: `read` and `write` are lists of globs, and a scope needs `guest`", EXIT_USAGE)
-        terms = Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes, role)
+        terms = Terms(ttl_seconds, uses, ephemeral, guest, read or (), write or (), quota_bytes, role, tunnel_port)
         return await self._create(terms)
 
     async def invite(self) -> Invitation:
         """Create a token for one persistent node, and return it with the command that uses it."""
         facts = await self._create(Terms(INVITE_SECONDS))
         return {**facts, "command": join_command(facts["token"])}
+
+    async def open_ssh_tunnel(
+        self, host: str, ssh_arguments: list[str], port: int, path: str, auth_socket: str
+    ) -> SshTunnel:
+        agent = self.agent
+        require_issuer(agent)
+        if not agent.fleet.host(agent.node).dial_address:
+            remedy = (
+                f"run `spore config set hosts.{agent.node}.address HOST:{agent.listener.port}` with its private one"
+            )
+            raise ApiError(f"{agent.node} has no address, so no node would dial it; {remedy}", EXIT_USAGE)
+        port = port or port_for(f"{agent.contexts.identity.ca_pin} {agent.node}")  # clusters may share a machine
+        try:
+            return await agent.ssh_tunnels.open(Login(host, list(map(str, ssh_arguments)), port, path, auth_socket))
+        except SshError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def close_ssh_tunnel(self, host: str) -> list[SshTunnel]:
+        if not await self.agent.ssh_tunnels.close(host):
+            raise ApiError(f"there is no tunnel to {host}; `spore status` lists the tunnels", code=Code.NOT_FOUND)
+        return self.agent.ssh_tunnels.facts()
 
     async def _create(self, terms: Terms) -> NewToken:
         agent = self.agent

@@ -2,6 +2,7 @@
 
 import shlex
 import socket
+import sys
 from pathlib import Path
 
 import click
@@ -41,6 +42,7 @@ def init(
     existing hosts file in DIR is used unchanged.
     """
     from node.workflows.create_cluster import create_cluster
+    from node.workflows.home_warnings import disk_warnings
     from node.workflows.rate_choice import limit_here, limit_setting
 
     place, named, rate = folder or directory, node or host_name(), limit_setting(limit)
@@ -56,6 +58,8 @@ def init(
     print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
     if message := offer():
         print(f"{'':{6 if start else 5}} {message}")
+    for warning in disk_warnings(place, named, dir_option(place)):
+        print(warning, file=sys.stderr)
 
 
 def start_agent(place: Path, peers_seconds: float) -> None:

@@ -1,15 +1,17 @@
 """`spore invite`: print the command that adds a machine."""
 
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from node.cli.cmd.init import dir_option
 from node.cli.cmd.token import new_token, terms_options
-from node.cli.options import command
-from node.render.text import counted, in_time, print_result
+from node.cli.options import ask, command
+from node.render.text import counted, in_time, plain, print_result
 
 if TYPE_CHECKING:
     from node.enrollment.installer import Bundle
@@ -18,7 +20,12 @@ BUILD = "spore invite --build"
 
 
 # JSON: InstallingInvitation
-@command("spore invite", "spore invite --node gpu-4 --limit none")
+# JSON with `--close`: list[SshTunnel]
+@command(
+    "spore invite",
+    "spore invite --node gpu-4 --limit none",
+    "spore invite --ssh root@203.0.113.7:2222 --guest --write 'run7/*'",
+)
 @click.option("--node", "name", metavar="NAME", help="The new node's name (default: its hostname).")
 @click.option("--limit", metavar="RATE", help="The new node's upload limit: 50 (MB/s), '1 Gbit/s' or none.")
 @click.option(
@@ -27,22 +34,43 @@ BUILD = "spore invite --build"
     type=click.Choice(["x86_64", "aarch64"]),
     help="Invite nobody, but build the bundle for x86_64 or aarch64.",
 )
+@click.option("--ssh", "hosts", metavar="HOST", multiple=True, help="Keep a tunnel to this machine (repeatable).")
+@click.option("--tunnel-port", metavar="PORT", type=click.IntRange(1, 65535), help="The tunnel's port on that machine.")
+@click.option("--close", metavar="HOST", help="Invite nobody, but end the tunnel to this machine.")
 @terms_options
 def invite(
-    name: str | None, limit: str | None, build: str | None, directory: Path, as_json: bool, **terms: Any
+    name: str | None,
+    limit: str | None,
+    build: str | None,
+    hosts: tuple[str, ...],
+    tunnel_port: int | None,
+    close: str | None,
+    directory: Path,
+    as_json: bool,
+    **terms: Any,
 ) -> None:
     """Print the command that adds a machine to the cluster.
 
     Run this on an issuer, and the printed command on the new machine. It joins the cluster, adds a persistent node to
     the hosts file of all nodes, and starts the agent. If the issuer has a bundle, the command first installs
     spore, and words after it are a spore command to run next, such as `run --name run7 --dir outputs -- ./train.sh`.
+
+    With --ssh, a machine that cannot dial this node reaches it through an SSH tunnel. The agent maintains the tunnel,
+    and `spore status` shows it. HOST is `[USER@]HOST[:PORT]`, or a quoted command such as `ssh -p 2222 -i KEY gpu`.
     """
     from node.enrollment.installer import install_command, newest_bundles
     from node.enrollment.invitations import join_command
     from node.workflows.errors import usage_errors
     from node.workflows.rate_choice import as_variable, check_invited, limit_setting, limit_there
+    from node.workflows.ssh_invitation import parse_destination
     from protocol.names import InvalidNameError, check_node
 
+    if sum(map(bool, (build, close, hosts))) > 1 or (tunnel_port and not hosts):
+        raise click.UsageError("use only one of --build, --ssh and --close, and --tunnel-port only with --ssh")
+    if close:
+        host = parse_destination(close).name
+        print_result(ask(directory, "close_ssh_tunnel", host=host), as_json, f"the tunnel to {host} is closed")
+        return
     if build:
         from node.workflows.bundle_build import build_bundle
 
@@ -53,7 +81,9 @@ def invite(
         node = check_node(name) if name else ""
     rate = limit_setting(limit)
     check_invited(directory, node, rate)
-    facts = new_token(directory, **terms)
+    if hosts and click.get_current_context().get_parameter_source("uses") is ParameterSource.DEFAULT:
+        terms["uses"] = len(hosts)
+    facts = new_token(directory, **terms, tunnel_port=_open_tunnels(directory, hosts, tunnel_port or 0))
     variables = {"SPORE_NODE": node} if node else {}
     if rate and facts["ephemeral"]:
         setting = as_variable(rate)
@@ -76,6 +106,32 @@ def invite(
             f"for a line that also installs spore, first run `{BUILD} x86_64{dir_option(directory)}`", file=sys.stderr
         )
     _warn_of_other_versions(bundles)
+    _warn_of_home(directory, facts, as_json)
+
+
+def _open_tunnels(directory: Path, hosts: tuple[str, ...], port: int) -> int:
+    """Return this node's port on all the machines, or 0 if there are none."""
+    from node.workflows.ssh_invitation import open_tunnel, parse_destination
+
+    for destination in list(map(parse_destination, hosts)):
+        port = open_tunnel(directory, destination, port)
+        closing = f"spore invite --close {shlex.quote(destination.name)}{dir_option(directory)}"
+        print(f"the agent keeps a tunnel to {destination.name} open; `{closing}` ends it", file=sys.stderr)
+    return port
+
+
+def _warn_of_home(directory: Path, facts: dict[str, Any], as_json: bool) -> None:
+    from node.config.tunnel_routes import is_private
+    from node.pki.tokens import parse_token
+    from node.workflows.home_warnings import disk_warnings, read_warnings
+
+    token = parse_token(facts["token"])
+    if is_private(token.addresses[0]) and not (token.is_tunneled or as_json):
+        advice = "for a machine outside this network, add `--ssh HOST`"
+        print(f"{token.addresses[0]} is a private address; {advice}", file=sys.stderr)
+    unmatched = read_warnings(directory, facts["guest"]["read"]) if facts.get("guest") else ()
+    for warning in (*disk_warnings(directory, token.issuer, dir_option(directory)), *unmatched):
+        print(plain(warning), file=sys.stderr)
 
 
 def _print_run_command(variables: dict[str, str]) -> None:

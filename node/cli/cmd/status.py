@@ -71,6 +71,9 @@ def _print_status(facts: dict[str, Any]) -> None:
         _print_backup(place)
     members = facts["members"]
     print(f"members  {members['alive']} alive, {members['suspect']} of them suspect, {members['down']} down")
+    for tunnel in facts.get("ssh_tunnels", ()):
+        state = f"{tunnel['host']} has been {tunnel['state']} for {in_time(tunnel['seconds'])}"
+        print(plain(f"tunnel   {state}: {tunnel['why']}".removesuffix(": ")))
     _print_health(facts)
     if facts["kinds"]:
         print()

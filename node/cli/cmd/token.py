@@ -91,12 +91,15 @@ def new_token(
     read: tuple[str, ...],
     write: tuple[str, ...],
     quota: str | None,
+    tunnel_port: int = 0,
 ) -> dict[str, Any]:
     """Create a token. An older agent refuses the fields of a scope, so it never answers with a member's token."""
     if not guest and (read or write or quota):
         raise click.UsageError("--read, --write and --quota need --guest")
     scope = {"guest": True, "read": list(read), "write": list(write), "quota_bytes": _size(quota)} if guest else {}
-    stated = {} if role is None else {"role": role}  # an older agent refuses this field too
+    stated: dict[str, object] = {} if role is None else {"role": role}  # an older agent refuses this field too
+    if tunnel_port:
+        stated["tunnel_port"] = tunnel_port
     facts: dict[str, Any] = _ask(directory, "token", ttl_seconds=ttl, uses=uses, ephemeral=ephemeral, **scope, **stated)
     if guest:
         from node.restore.exposure import warnings_for_token

@@ -292,6 +292,14 @@ class InstallingInvitation(Invitation):
     install_command: str | None  # null without a bundle
 
 
+class SshTunnel(TypedDict):
+    host: str
+    port: int  # this node's port on that machine's loopback interface
+    state: str  # `up` or `down`
+    seconds: float  # in this state
+    why: str  # empty while it is up
+
+
 class TokenRow(TypedDict):
     id: str
     state: str  # `valid`, `used_up`, `expired` or `revoked`

@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from node.config.tunnel_routes import is_private
 from node.pki.certificates import DAY_SECONDS, describe_ca, renewal_due
 from node.render.text import counted, in_bytes, in_time
 from node.workflows.doctor.examination import Examination, Probe, is_missing
+from node.workflows.home_warnings import NEAR_CAP_POINTS
 from protocol.clock import FUTURE_MS_MAX
 from protocol.errors import Code
 from protocol.fleet import BANDWIDTH_VARIABLE, OTHER_BANDWIDTH, PROVIDER_BANDWIDTH
@@ -17,7 +19,6 @@ from protocol.scope import GUEST_ROLE
 Level = Literal["ok", "warning", "problem"]
 CLOCK_WARNING_SECONDS = 2.0  # any time service does better
 CLOCK_PROBLEM_SECONDS = FUTURE_MS_MAX / 1000  # beyond this, the nodes' logical clocks no longer follow each other
-NEAR_CAP_POINTS = 5.0
 AUTHORITY_WARNING_SECONDS = 180 * DAY_SECONDS  # twice a node certificate's lifetime
 EXAMPLE_BYTES = 10 << 30  # a typical checkpoint, to illustrate a rate limit
 NAMED_MAX = 5  # node names in one finding
@@ -104,12 +105,34 @@ def _ports(found: Examination) -> Iterator[Finding]:
     probed = {probe.node for probe in found.probes}
     if away := [p["node"] for p in found.peers if is_missing(p) and p["node"] not in probed]:
         yield Finding("problem", f"no answer from {_named(away)}", "run `spore doctor` there")
-    if reached := [probe.node for probe in found.probes if not probe.failure]:
+    reached = {probe.node: probe.address for probe in found.probes if not probe.failure}
+    own_address = reached.pop(found.status.get("node", ""), "")
+    if reached:
         yield Finding("ok", f"connected to {_named(reached)}")
+    tunnels = found.status.get("ssh_tunnels", ())
+    for tunnel in tunnels:
+        message = f"the SSH tunnel to {tunnel['host']} has been {tunnel['state']} for {in_time(tunnel['seconds'])}"
+        remedy = f"the agent keeps trying; if the machine is gone, run `spore invite --close {tunnel['host']}`"
+        yield Finding("warning", f"{message}: {tunnel['why']}", remedy) if tunnel["why"] else Finding("ok", message)
+    if own_address and not tunnels:
+        yield _own_port(found, own_address)
+
+
+def _own_port(found: Examination, address: str) -> Finding:
+    """Report on this node's port. A connection from this machine passes neither a NAT router nor a firewall."""
+    if is_private(address):
+        message = f"{address} is a private address, which machines outside this network cannot dial"
+    else:
+        message = f"{address} answers on this machine, but a firewall may block other machines"
+    if any(peer["state"] == "alive" for peer in found.peers):
+        return Finding("ok", message)
+    return Finding("warning", message, "connect a machine that cannot dial it with `spore invite --ssh HOST`")
 
 
 def _unreachable(found: Examination, probe: Probe) -> Finding:
     message = f"{probe.node} cannot be reached at {probe.address}: {probe.failure}"
+    if found.tunnel and probe.address.startswith("127."):
+        return Finding("problem", message, f"`spore status` on {found.tunnel.issuer} shows the SSH tunnel's state")
     check = f"open TCP port {probe.address.rpartition(':')[2]} in its firewall, or correct its address"
     if probe.node == found.status.get("node"):  # many NAT routers do not forward a machine's connections to itself
         return Finding("warning", message, f"run `spore doctor` on another node; if that fails too, {check}")

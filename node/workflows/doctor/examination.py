@@ -18,6 +18,7 @@ from typing import Any
 from node.config import HOSTS_FILE_NAME, ConfigError, Inspection, inspect_file
 from node.config.errors import StartupError
 from node.config.local_host import on_this_machine
+from node.config.tunnel_routes import TunnelEnd, stored_tunnel, tunnel_routes
 from node.enrollment.token_role import stored_role
 from node.host.cloud_detection import detect
 from node.host.http_request import http_request
@@ -64,6 +65,7 @@ class Examination:
     cannot_start: Reason | None = None
     no_agent: Reason | None = None
     starts_at_boot: bool | None = None  # None without systemd, and on a laptop
+    tunnel: TunnelEnd | None = None  # through which this node has joined
     taken_port: int = 0  # the port of a stopped agent, if another program has it
     status: Row = field(default_factory=dict)
     peers: list[Row] = field(default_factory=list)
@@ -77,7 +79,9 @@ def examine(directory: Path) -> Examination:
     if not ((directory / "identity").exists() or (directory / HOSTS_FILE_NAME).exists()):
         message = f"there is no node at {directory}; pass its data directory, or run `spore init` or `spore join`"
         raise CommandError(message, EXIT_USAGE)
-    found = Examination(directory, inspect_file(directory), time.time(), release_name())
+    found = Examination(
+        directory, inspect_file(directory), time.time(), release_name(), tunnel=stored_tunnel(directory)
+    )
     laptop = os.path.exists(directory / LAPTOP_MARK)
     try:
         if expired_issuer(directory, found.now) is not None:  # `load_node` would renew its certificate
@@ -138,7 +142,8 @@ def _addresses(found: Examination) -> list[tuple[str, str]]:
         pairs = [
             (name, h.dial_address or "") for name, h in found.fleet.hosts.items() if name != own and not h.ephemeral
         ]
-    return [pair for pair in pairs if pair[1]][:PROBES_MAX]
+    routes = tunnel_routes(found.fleet, found.tunnel)
+    return [(node, routes.get(node) or address) for node, address in pairs if address][:PROBES_MAX]
 
 
 def _probe(contexts: IdentityContexts, node: str, address: str) -> Probe:

@@ -54,9 +54,10 @@ def test_invite_passes_the_limit_on_and_prints_only_the_command_on_stdout(tmp_pa
     assert (len(usual.stdout.split()), "will be limited to 30 MB/s, unless" in usual.stderr) == (4, True)
     chosen = spore("invite", "--dir", tmp_path, "--limit", "400 Mbit/s")
     assert shlex.split(chosen.stdout)[3:] == ["--limit", "50 MB/s", "--start"]
-    assert chosen.stderr.splitlines() == [
+    assert chosen.stderr.splitlines()[:3] == [
         "its uploads will be limited to 50 MB/s",
         f"for a line that also installs spore, first run `spore invite --build x86_64 --dir {tmp_path}`",
+        "10.0.0.1:7946 is a private address; for a machine outside this network, add `--ssh HOST`",
     ]
     rented = spore("invite", "--dir", tmp_path, "--ephemeral", "--limit", "80")
     assert rented.stdout.startswith("SPORE_SYNC_BANDWIDTH_MBPS=80 spore join ")
