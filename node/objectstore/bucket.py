@@ -140,12 +140,15 @@ class Bucket(ABC):
         def receive(response: Response) -> None:
             nonlocal at
             self._check_range(info, at, last, response, request)
+            allowed = 0  # bytes that the rate limit has granted; a read may return fewer
             while at <= last:
-                if not (count := response.read_into(buffer[: last + 1 - at])):
+                allowed = allowed or self.control.download_pace(min(PIECE_BYTES, last + 1 - at))
+                if not (count := response.read_into(buffer[:allowed])):
                     raise HTTPException("its response is truncated")
                 unretried(write, buffer[:count])
                 self.control.count(received_bytes=count)
                 at += count
+                allowed -= count
                 request.headers = headers()
             if response.read(0):
                 raise BucketError(f"{self.named(info.key)} cannot be read: the store sent more than the object's size")

@@ -110,11 +110,12 @@ class InMemory:
 class RequestControl:
     """Rate-limits, counts and aborts all requests to one bucket.
 
-    `pace(n)` blocks before a send and returns how many of `n` bytes may be sent.
+    `pace(n)` blocks before a send and returns how many of `n` bytes may be sent. `download_pace` limits reads.
     """
 
     def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = RETRY_SECONDS) -> None:
         self.pace = pace
+        self.download_pace: Callable[[int], int] = int
         self.patience_seconds = patience_seconds
         self.sent_bytes = self.received_bytes = self.retries = 0  # object content, including retransmissions
         self.trouble = NO_REASON  # why the last request is being retried; cleared by a success

@@ -21,7 +21,7 @@ def estimate(order: TransferJob, states: Mapping[str, State], facts: Head) -> di
     for node, state in sorted(states.items()):
         known = facts.get("nodes", {}).get(node, {})
         size_bytes, files = sum(each.size_bytes for each in state.chunks), sum(each.files for each in state.chunks)
-        limit = min(filter(None, (known.get("rate"), 0 if order.down else order.limit)), default=None)
+        limit = min(filter(None, (known.get("rate"), order.limit)), default=None)
         latency_seconds = files * REQUEST_SECONDS / (order.streams * FILES_PER_STREAM)
         seconds = max(size_bytes / (limit or ASSUMED_RATE), latency_seconds)
         row = {"node": node, "files": files, "bytes": size_bytes, "limit": limit, "seconds": round(seconds, 1)}

@@ -58,7 +58,7 @@ class TransferJob:
     shared: bool = False  # the user asserts that all nodes see the same directory
     streams: int = 8
     patience_seconds: float = 60.0
-    limit: int = 0  # upload bytes per second per node; 0 uses the agent's limit
+    limit: int = 0  # bytes per second per node, or 0; the agent's upload limit applies too
     rates: tuple[int, ...] = ()  # each node's bytes per second, which weight the partition; 0 is unlimited
     run: str = ""  # distinguishes this job from earlier ones in the same slot
     who: str = ""

@@ -34,6 +34,8 @@ def prepared(
         if rpc is not None:
             paces.append(stack.enter_context(closing(AgentRateLimiter(rpc.directory, str(location)))))
         control = RequestControl(partial(_through_all, paces), order.patience_seconds)
+        if order.limit:  # the agent's limits are only for uploads
+            control.download_pace = paces[0]
         bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))
         stack.callback(control.abort)
         yield direction_of(order, node, bucket, access, rpc)
