@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.mirror.endpoint.folder import joined
-from node.mirror.gitignore import Patterns
+from node.mirror.endpoint.gitignore import Patterns
 from node.mirror.ignore_text import lines_of
 
 EDITORS = (".*.sw[a-px]", ".#*")  # swap files of Vim and lock files of Emacs

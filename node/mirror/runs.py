@@ -31,6 +31,9 @@ RUN_FIELD, GROUP_FIELDS, CONFIG_FIELD = 17, (6, 12), 4  # wandb_internal.proto: 
 _KEYS = r"(?:group|run_group|sweep|sweep_id|sweepId|sweep_name)"
 VERSIONS = re.compile(r"(?:(?<=[:_.])v|(?<=_)version)(\d+)(?=\.\D|$)|(?<=:)latest(?=\.\D|$)")
 SERIES = re.compile(rf"{VERSIONS.pattern}|(?<![a-z])(checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)(?=\.\D|$)")
+OLDER = "it is not sent, because it has a newer version; pass --all-versions to send it"
+TOO_DEEP = "it is not sent, because of the target's `max_depth`; pass its path to send it"
+WEIGHTS = "it is not sent, because it is a checkpoint in a sweep's directory; pass its path to send it"
 
 
 class SendGroup(NamedTuple):
@@ -151,7 +154,11 @@ def _size_of(path: Path) -> int:
 
 
 class Selection(Tree):
-    """The files that `spore send` copies from one directory. With `series`, only the newest numbered versions."""
+    """The files that `spore send` copies from one directory. With `series`, only the newest numbered versions.
+
+    `VERSIONS` is HPC Sweep Manager's `latest_only`, which thins only the files within a wandb run, and no directories
+    (`create_filtered_file_list` in its sync/wandb_sync.py).
+    """
 
     def __init__(
         self,
@@ -165,17 +172,30 @@ class Selection(Tree):
         self._load, self._series, self._depth_max = load, series, depth_max or math.inf
         self._superseded: set[str] = set()
         self.entering = self._enter
+        self.warning_of = self._why_left_out
         if follow_links:
             self.following = lambda target: None
 
     def _enter(self, folder: str) -> None:
         if self._series and folder:
             here = self._load.folder / folder
-            older = superseded(os.listdir(here), self._series, lambda name: _size_of(here / name))
+            names = os.listdir(here)
+            if self._series is VERSIONS:
+                is_in_run = any(map(RUN.fullmatch, here.parts))
+                names = [name for name in names if is_in_run and os.path.isfile(here / name)]
+            older = superseded(names, self._series, lambda name: _size_of(here / name))
             linked = {Path(os.path.realpath(each)).name for each in here.iterdir() if older and each.is_symlink()}
             self._superseded |= {joined(folder, name) for name in older - linked}
 
     def _skips_path(self, path: str, status: os.stat_result) -> bool:
-        deep = path.count("/") + stat.S_ISDIR(status.st_mode) > self._depth_max
-        bulky = path.endswith((f"/{WANDB}", ".ckpt", ".pth"))
-        return path in self._superseded or (self._load.is_metadata and (deep or bulky))
+        has_runs = self._load.is_metadata and path.endswith(f"/{WANDB}")  # another group sends those
+        return has_runs or bool(self._why_left_out(path, status))
+
+    def _why_left_out(self, path: str, status: os.stat_result) -> str:
+        if path in self._superseded:
+            return OLDER
+        if not self._load.is_metadata or path.endswith(f"/{WANDB}"):
+            return ""
+        if path.count("/") + stat.S_ISDIR(status.st_mode) > self._depth_max:
+            return TOO_DEEP
+        return WEIGHTS if path.endswith((".ckpt", ".pth")) else ""

@@ -20,7 +20,10 @@ from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointEr
 from node.mirror.endpoint.sender import Sender, SyncOptions
 from node.mirror.endpoint.tree import Tree
 from node.mirror.targets import recipient_of
+from node.mirror.wandb_artifacts import artifact_warnings
+from node.render.text import LISTED_MAX
 from node.workflows.get.download import fetch
+from node.workflows.mirror_output import note
 from protocol.fleet import Ssh, Target
 from protocol.names import called, is_folder
 from storage.portable.walk import make_deletable
@@ -70,6 +73,8 @@ def _deliver(order: dict[str, Any], number: int, outbox: Path, path: str, channe
         return f"{called(name)}: {reason(error)}", 0
     tree = Tree(str(outbox))
     tree.scan()
+    for warning in artifact_warnings(tree.root, tree.root, tree.entries)[:LISTED_MAX]:
+        note(f"{called(name)}: {warning['why']}")  # standard error is the agent's log
     outcome = Sender(channel, tree, SyncOptions()).batch()
     return next((f"{left}: {why}" for left, why in (tree.left | outcome.left).items()), ""), len(outcome.kept)
 

@@ -30,7 +30,7 @@ from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from node.mirror.mirror import Mirror
 from node.mirror.plans import Plan, local_path, source_path
 from node.mirror.registry import Registered, folders_of, register, registered
-from node.render.text import Fields, counted, plain
+from node.render.text import Fields, plain
 from node.workflows.background import agent_at, is_laptop
 from node.workflows.errors import read_limit, row_code
 from node.workflows.live_mirror import statuses
@@ -225,21 +225,36 @@ def _status(mirror: Registered) -> Fields:
 
 
 @_command_errors()
-def run_fetch(remote: str, local: str, dry: bool, follow_links: bool, ssh: str, python: str, directory: Path) -> Fields:
+def run_fetch(
+    remote: str,
+    local: str,
+    dry: bool,
+    excludes: Sequence[str],
+    follow_links: bool,
+    ssh: str,
+    python: str,
+    directory: Path,
+) -> Fields:
     """Copy a remote path to this machine, and return the same result fields as a mirror does for a destination."""
+    from node.mirror.wandb_artifacts import artifact_warnings
+
     address = read_address(remote, _ssh_command(ssh), python)
     if address.is_glob:
         raise MirrorError(f"{address.host} may match several nodes; name one")
     _require_agent([address], directory)
     began = time.monotonic()
     with connect(address, directory) as channel:
-        said = _request_files(channel, address, dry, follow_links)
+        said = _request_files(channel, address, dry, excludes, follow_links)
         shape = {key: said[key] for key in ("source", "name", "file", "mode")}
         place = Destination(shape | {"path": local_path(local), "who": address.host, "dry": dry}, login_access())
         receiver = Receiver(channel, place)
         with _progress("fetch", lambda: [receiver.batch]):
             end = receiver.serve()
-    why = NO_REASON if end["files"] else Reason(Code.FILE_MISSING, "the source is empty")
+    why = (
+        NO_REASON
+        if end["files"]
+        else Reason(Code.FILE_MISSING, "the source is empty" + ", or all is excluded" * bool(excludes))
+    )
     why = next((skip_reason(text, f"{path or '.'}: ") for path, text in end["left"].items()), why)
     row = {"source": f"{address.host}:{said['source']}", "host": "", "path": place.path}
     facts: Fields = {"state": "behind" if why else "equal", "why": why, "files": end["files"]}
@@ -248,21 +263,24 @@ def run_fetch(remote: str, local: str, dry: bool, follow_links: bool, ssh: str, 
     facts |= {"state_directory": place.state_path}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
     facts |= {"warnings": warnings_of({} if dry else dict.fromkeys(_dangling(place), LINK_LEAVES))}
+    facts["warnings"] += artifact_warnings(said["source"], place.root, place.index.rows)
     return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
 
 
-def _request_files(channel: Channel, address: Address, dry: bool, follow_links: bool) -> Head:
+def _request_files(channel: Channel, address: Address, dry: bool, excludes: Sequence[str], follow_links: bool) -> Head:
+    request = {"do": "send", "path": address.path, "dry": dry, "excludes": excludes, "follow": follow_links}
     try:
-        said = channel.open({"do": "send", "path": address.path, "dry": dry, "follow": follow_links})
+        said = channel.open(request)
     except EndpointError as error:
         if address.ssh or not WILDCARD.search(address.path):
             raise
         raise EndpointError(f"{error} (a node with spore 0.2.0 or older does not expand wildcards)") from None
     if said.get("unmatched"):
         raise MirrorError(f"nothing matches {address}; check the pattern", Code.FILE_MISSING)
-    if follow_links and not said.get("follow"):
-        message = f"{address.host} runs a release without --follow-links; upgrade it, or fetch over SSH"
-        raise MirrorError(message, Code.UNSUPPORTED_REQUEST)
+    for key, option in (("follow", "--follow-links"), ("excludes", "--exclude")):
+        if request[key] and not said.get(key):
+            message = f"{address.host} runs a release without {option}; upgrade it, or fetch over SSH"
+            raise MirrorError(message, Code.UNSUPPORTED_REQUEST)
     if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
         raise MirrorError(f"{address.host} offered a different file than the one requested")
     return said
@@ -293,6 +311,7 @@ def run_send(
 ) -> list[Fields]:
     from node.mirror.runs import SERIES, VERSIONS, Selection, send_groups
     from node.mirror.targets import recipients
+    from node.mirror.wandb_artifacts import artifact_warnings
 
     if metadata_only and runs_only:
         raise MirrorError("--metadata-only cannot be combined with --runs-only")
@@ -320,10 +339,13 @@ def run_send(
             message = plain(f"these options leave nothing to send to {target.name}")
             raise CommandError(message, code=Code.INVALID_REQUEST)
     _run_once([each[at::CONNECTIONS_MAX] for each in destinations.values() for at in range(CONNECTIONS_MAX)], "send")
-    ignored = {path for each in destinations.values() for destination in each for path in destination.tree.ignored}
-    if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
-        note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
-    return [{"target": name} | destination.facts(None) for name in destinations for destination in destinations[name]]
+    rows = []
+    for name, syncs in destinations.items():
+        for sync in syncs:
+            row: Fields = {"target": name, **sync.facts(None)}
+            row["warnings"] = artifact_warnings(sync.tree.root, sync.tree.root, sync.tree.entries) + row["warnings"]
+            rows.append(row)
+    return rows
 
 
 def _run_once(queues: list[list[DestinationSync]], label: str) -> None:

@@ -14,6 +14,7 @@ from node.cli.options import command
 @click.argument("remote", metavar="NODE:PATH")
 @click.argument("local", metavar="[LOCAL]", default=".")
 @dry_option
+@click.option("--exclude", "excludes", metavar="PATTERN", multiple=True, help="Skip a .gitignore pattern (repeatable).")
 @follow_option
 @ssh_option
 @python_option

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
+from mmap import mmap
 from pathlib import Path
 from typing import Any
 
@@ -168,7 +169,7 @@ def has_exit_record(path: Path, size: int) -> bool:
     return any(_EXIT_FIELD in _fields(record) for record in log_records(tail, 0 if begin else _LOG_RECORD.size))
 
 
-def log_records(log: bytes, at: int) -> Iterator[bytes]:
+def log_records(log: bytes | mmap, at: int) -> Iterator[bytes]:
     """Yield the complete records of a log in LevelDB's format, starting at the header at offset `at`."""
     parts: list[bytes] = []
     while True:

@@ -13,5 +13,5 @@ verifies them in `staging`, and `commit` renames them into place. The index, sta
 MODULES = (
     "channel", "sqlite_files", "attributes", "disk", "access", "folder", "tree", "globs", "source_file", "index",
     "user_lists", "moves", "state", "fetched", "sender", "destination", "staging_areas", "staging", "generations",
-    "commit", "receiver", "service",
+    "commit", "receiver", "gitignore", "service",
 )  # fmt: skip

@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import stat
 import sys
 from contextlib import suppress
 from functools import partial
@@ -15,6 +16,7 @@ from functools import partial
 from node.mirror.endpoint.access import CLOSED, READ, Access, login_access
 from node.mirror.endpoint.channel import GREETING, VERSION, Channel, ChannelBrokenError, EndpointError, Head, reason
 from node.mirror.endpoint.destination import Destination, options_of
+from node.mirror.endpoint.gitignore import Patterns
 from node.mirror.endpoint.globs import Matches, split_glob
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
@@ -81,15 +83,18 @@ def _send(channel: Channel, request: Head, access: Access) -> None:
     typed, pattern = split_glob(request["path"], access)
     path, follow = access.resolve(typed, READ), bool(request.get("follow"))
     narrows = follow or access.narrows_below(path, READ)
+    excludes = Patterns(request.get("excludes", ()))
 
     def skips(below: str, status: os.stat_result) -> bool:
+        if excludes.ignores(below, stat.S_ISDIR(status.st_mode)):
+            return True
         if access.guest and not status.st_mode & CLOSED:
             raise OSError(PRIVATE)
         return narrows and access.right(tree.real(below)) < READ
 
     tree: Tree = Matches(path, pattern, skips) if pattern else Tree(path, skips)
     tree.following = partial(_require_readable, access) if follow else None
-    shape = {**describe_source(tree, "" if pattern else typed), "follow": follow}
+    shape = {**describe_source(tree, "" if pattern else typed), "follow": follow, "excludes": True}
     if _is_private(access, path):
         raise EndpointError(f"{path}: {PRIVATE}")
     if isinstance(tree, Matches):

@@ -1,7 +1,7 @@
 """Parses and matches an ignore file as git does: gitignore(5), and `dowild` in git's wildmatch.c for brackets.
 
 Git matches bytes, so names and patterns are decoded with one character per byte. Every star but the last matches as
-little as it can and never backtracks, so no pattern is slow.
+little as it can and never backtracks (from Python 3.11), so no pattern is slow.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import string
+import sys
 from collections.abc import Iterable
 
 _CLASSES = {
@@ -28,6 +29,7 @@ _CLASSES = {
 _CLASS = re.compile(r"\[:([^\]]*):\]")
 _RANGE_END = re.compile(r"-(?:\\(.)|([^\]\\]))", re.DOTALL)
 _NOTHING = "(?!)"
+_ATOMIC = "?>" if sys.version_info >= (3, 11) else "?:"  # an SSH host may have a Python without atomic groups
 
 
 def _bytewise(text: str) -> str:
@@ -41,7 +43,7 @@ class Patterns:
         self._ignores: list[bool] = []
         sorts: dict[tuple[bool, bool], list[tuple[int, str]]] = {}  # by (is for directories, has a slash)
         for line in map(_trimmed, lines):
-            pattern = _bytewise(line.removeprefix("!").removesuffix("/"))
+            pattern = _bytewise(re.sub(r"^!|/\Z", "", line))
             if pattern and not line.startswith("#"):
                 for folders in (True,) if line.endswith("/") else (True, False):
                     sorts.setdefault((folders, "/" in pattern), []).append((len(self._ignores), _expression(pattern)))
@@ -72,7 +74,7 @@ def _trimmed(line: str) -> str:
 
 def _expression(pattern: str) -> str:
     try:
-        names = _names(pattern.removeprefix("/"))
+        names = _names(re.sub("^/", "", pattern))
     except LookupError:  # an unclosed bracket, an unknown class or a trailing backslash
         return _NOTHING
     stretches = [""]  # the parts between double stars
@@ -89,7 +91,7 @@ def _is_double_star(fixed: list[str]) -> bool:
 
 
 def _with_gaps(parts: list[str], gap: str) -> str:
-    middle = "".join(f"(?>{gap}*?{part})" for part in parts[1:-1])
+    middle = "".join(f"({_ATOMIC}{gap}*?{part})" for part in parts[1:-1])
     return parts[0] + (f"{middle}{gap}*{parts[-1]}" if len(parts) > 1 else "")
 
 
