@@ -26,6 +26,8 @@ def pin_packages() -> None:
 
 def main() -> None:
     """Run the command line of this installation."""
+    if os.name != "posix":
+        sys.exit("spore: this system is not supported; on Windows, use WSL2")
     pin_packages()
     from node.cli import main as run
 

@@ -116,22 +116,15 @@ class FileLayer:
 
     def fsync(self, fd: int) -> None:
         """Make a file durable. After a failure the data may be lost, even if the next call succeeds."""
-        if sys.platform == "darwin":
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # on macOS, fsync(2) leaves the data in the drive's cache
-        else:
-            os.fsync(fd)
+        os.fsync(fd)
 
     def fdatasync(self, fd: int) -> None:
         """Make content and size durable, but not the timestamps. Fails like `fsync`."""
-        if sys.platform == "darwin":
-            self.fsync(fd)
-        else:
-            os.fdatasync(fd)
+        os.fdatasync(fd)
 
     def syncfs(self, fd: int) -> bool:
         """Flush a file system. Return False if that guarantees nothing: then sync each file and directory too."""
-        if sys.platform == "darwin":
-            os.sync()
+        if sys.platform != "linux":
             return False
         if _libc().syncfs(fd) != 0:
             raise _libc_error()
@@ -139,8 +132,6 @@ class FileLayer:
 
     def sync_file_range(self, fd: int, offset: int, size_bytes: int) -> None:
         """Start the write-back of a range, so that a later fdatasync is faster. Guarantees nothing."""
-        if sys.platform == "darwin":
-            return
         start_write_back = 2  # SYNC_FILE_RANGE_WRITE
         arguments = (ctypes.c_int(fd), ctypes.c_int64(offset), ctypes.c_int64(size_bytes), start_write_back)
         if _libc().sync_file_range(*arguments) != 0:

@@ -11,6 +11,7 @@ import json
 import os
 import socket
 import stat
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -150,7 +151,8 @@ def _bind(path: Path) -> socket.socket:
     """Create the listening socket so that other users never have access to it, whatever the umask."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        os.fchmod(sock.fileno(), SOCKET_MODE)  # Linux gives the file the mode of the socket, less the umask
+        if sys.platform == "linux":  # macOS refuses this; only `--store` listens there, in a private directory
+            os.fchmod(sock.fileno(), SOCKET_MODE)  # Linux gives the file the mode of the socket, less the umask
         with address_of(path) as address:
             sock.bind(address)
         path.chmod(SOCKET_MODE)

@@ -13,9 +13,12 @@ import click
 
 from node.ipc.address import FOLDER_VARIABLE, default_folder
 from node.ipc.client import Client
+from node.ipc.errors import require_linux
 from node.render import WIDE
 
 SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a typo
+# These create, start or inspect an agent. Other commands refuse a system other than Linux when they connect to one.
+LINUX_COMMANDS = ("agent", "demo", "doctor", "init", "join", "leave", "restart", "run", "safe", "service", "start")
 
 
 class UserPath(click.Path):
@@ -88,6 +91,8 @@ class Subcommand(click.Command):
     examples: tuple[str, ...] = ()
 
     def invoke(self, ctx: click.Context) -> Any:
+        if self.name in LINUX_COMMANDS:
+            require_linux()
         given = ctx.params.get("folder")  # the DIR argument, or the flag of `put`
         ctx.ensure_object(dict)["directory"] = given if isinstance(given, Path) else ctx.params.get("directory")
         return super().invoke(ctx)

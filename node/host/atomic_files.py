@@ -9,6 +9,7 @@ from io import FileIO
 from pathlib import Path
 
 from storage.portable.attributes import set_mode
+from storage.portable.drive_cache import flush_drive
 
 NODE_FOLDER_MODE = 0o751  # other users can reach a root inside it, but cannot list it
 FOLDER_MODE = 0o700
@@ -73,6 +74,7 @@ def fsync_folder(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
+        flush_drive(descriptor)
     finally:
         os.close(descriptor)
 

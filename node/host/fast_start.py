@@ -8,10 +8,12 @@ from __future__ import annotations
 import atexit
 import gc
 import os
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 YOUNG_OBJECTS_MAX = 20_000  # between garbage collections: imports and bursts create many objects, and few cycles
+MACOS_OPEN_FILES = 10_240  # OPEN_MAX; the default of 256 is too low for the streams of a transfer
 TRUST_STORE = "SSL_CERT_FILE"  # see SSL_CTX_set_default_verify_paths(3)
 
 
@@ -19,6 +21,12 @@ def prepare_process() -> None:
     """Make later imports and the exit cheaper. Call it first in a process that runs only spore's code."""
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     atexit.register(gc.freeze)  # the interpreter would otherwise search all modules for cycles before it exits
+    if sys.platform == "darwin":
+        import resource
+
+        allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(allowed, min(most, MACOS_OPEN_FILES)), most))
 
 
 @contextmanager

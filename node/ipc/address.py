@@ -50,7 +50,7 @@ def is_own_folder(path: Path) -> bool:
 @contextmanager
 def address_of(path: Path) -> Iterator[str]:
     """Yield the address to bind or connect to. A path that is too long is reached through a directory descriptor."""
-    if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
+    if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX or not hasattr(os, "O_PATH"):
         yield os.fspath(path)
         return
     folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -21,6 +21,7 @@ from node.ipc.errors import (
     AgentStartingError,
     CommandError,
     NoAgentError,
+    require_linux,
 )
 from node.ipc.responses import error_code
 from protocol.errors import Code, code_of
@@ -144,6 +145,7 @@ def _connect(directory: Path, seconds: float | None) -> socket.socket:
             sock.connect(address)
     except OSError as error:
         sock.close()
+        require_linux()
         if isinstance(error, FileNotFoundError | NotADirectoryError | ConnectionRefusedError):
             raise _no_agent(directory) from None
         if isinstance(error, BlockingIOError):  # the listen backlog is full

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from protocol.errors import Code, Reason, SporeError
 
 EXIT_DONE = 0  # success
@@ -50,3 +52,12 @@ class AgentStartingError(NoAgentError):
     """An agent is starting and does not listen yet."""
 
     code = Code.AGENT_STARTING
+
+
+def require_linux() -> None:
+    """Raise NoAgentError on a system that cannot run an agent."""
+    if sys.platform != "linux":
+        raise NoAgentError(
+            f"this needs spore's agent, which runs only on Linux, not on {sys.platform}; here, you can use `mirror`, "
+            "`fetch` and `send` with USER@HOST:PATH, `transfer`, and `restore --store`"
+        )

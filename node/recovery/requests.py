@@ -6,6 +6,8 @@ The commands talk to it through a socket in a private temporary directory, so th
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 import tempfile
 import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -40,14 +42,19 @@ from storage.errors import StoreError
 
 Row = dict[str, Any]
 Blocks = AsyncGenerator[Block, None]
+SOCKET_PARENT = None if sys.platform == "linux" else "/tmp"  # noqa: S108 - only /proc reaches a socket at a long path
 LACKS_PARTS = Reason(Code.FILE_MISSING, "its newest snapshot lacks parts here; add other holders' roots with --store")
 
 
 @contextmanager
 def serving(store: StoreView) -> Iterator[Path]:
     """Yield a directory that commands can use in place of an agent's data directory."""
-    with tempfile.TemporaryDirectory(prefix="spore-store-") as folder, closing(asyncio.new_event_loop()) as loop:
-        server = ApiServer(Path(folder, SOCKET_NAME), StoreRequests(store))
+    with (
+        tempfile.TemporaryDirectory(prefix="spore-store-", dir=SOCKET_PARENT) as folder,
+        closing(asyncio.new_event_loop()) as loop,
+    ):
+        # Only this user can enter the directory, so the server need not ask for SO_PEERCRED, which macOS lacks.
+        server = ApiServer(Path(folder, SOCKET_NAME), StoreRequests(store), user_of=lambda _: os.geteuid())
         loop.run_until_complete(server.start())
         thread = threading.Thread(target=loop.run_forever, daemon=True)
         thread.start()

@@ -1,18 +1,32 @@
-"""Limits a restore to the files that could be read."""
+"""Limits a restore to the files that could be read, and that the destination can tell apart."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 
+from node.ipc.errors import CommandError
 from node.restore.plan import Plan
 from node.restore.source import UNLISTED, Source
 from node.restore.staging import Staging
+from protocol.errors import Code
+from storage.portable.spellings import SAME_NAME, Spellings
 from storage.portable.sqlite_files import SIDECARS
 from storage.snapshots.entries import RESTORING
 from storage.snapshots.listing import Listing
 
 INCOMPLETE = f"{RESTORING}/incomplete"  # exists after a restore that lacked files, until a whole one
+
+
+def drop_collisions(scratch: str, source: Source, listing: Listing) -> None:
+    """Treat each path as missing that would overwrite another one on the disk of `scratch`. Raises CommandError."""
+    spellings = Spellings(scratch)
+    paths = sorted(entry.path for entry in listing.below()) if spellings.ignores_case else []
+    for path in filter(spellings.collides, paths):
+        if not source.salvages:
+            raise CommandError(f"{path} of {source.name} cannot be restored: {SAME_NAME}", code=Code.CONFLICT)
+        source.missing[path] = SAME_NAME
+        listing.remove(path)
 
 
 def stage_intact(top: str, source: Source, listing: Listing, plan: Plan) -> int:
@@ -23,7 +37,8 @@ def stage_intact(top: str, source: Source, listing: Listing, plan: Plan) -> int:
         if alias in source.missing:
             source.missing[path] = source.missing.pop(alias)
     if source.missing:
-        staging.discard(source.missing.keys() - plan.moves)
+        unread = {path for path, why in source.missing.items() if why != SAME_NAME}
+        staging.discard(unread.difference(plan.moves))
         source.missing |= _spare_local_data(plan, source.missing, listing.index.checkpoints)
         for path in source.missing:
             listing.remove(path)

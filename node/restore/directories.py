@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from node.ipc.errors import CommandError
 from node.render.text import plain
+from node.restore.damage import drop_collisions
 from node.restore.source import ShownSource
 from node.restore.staging import UNFINISHED, Staging
 from node.watch.content import blocks
@@ -56,6 +57,7 @@ def save_directory(directory: Path, header: dict[str, Any], target: Path) -> dic
 
 def _assemble(source: ShownSource, files: Path, destination: Path) -> dict[str, Any]:
     listing = source.listing()
+    drop_collisions(str(files.parent), source, listing)
     entries, layout = archive_of(listing)
     files.mkdir(exist_ok=True)
     with source.showing(listing.size):

@@ -15,11 +15,12 @@ from node.ingest.checkpoints.formats import DamagedError, read_whole
 from node.watch.private_directory import private_directory
 
 PREFIX = "user.spore."
+NO_ATTRIBUTE = (OSError, AttributeError)  # Python has the calls for extended attributes only on Linux
 
 
 def read_label(folder: Path, data: Path, name: str) -> bytes:
     """Return a directory's label, or b"". `data` is the agent's data directory."""
-    with suppress(OSError):
+    with suppress(*NO_ATTRIBUTE):
         return os.getxattr(folder, PREFIX + name)
     with suppress(DamagedError):
         return read_whole(private_directory(folder, data) / name)
@@ -34,6 +35,6 @@ def write_label(folder: Path, data: Path, name: str, value: bytes) -> None:
             replace_file(private / name, value, mode=0o644)
     try:
         os.setxattr(folder, PREFIX + name, value)
-    except OSError:
-        with suppress(OSError):
+    except NO_ATTRIBUTE:
+        with suppress(*NO_ATTRIBUTE):
             os.removexattr(folder, PREFIX + name)  # an outdated attribute would hide the copy

@@ -29,6 +29,7 @@ from node.workflows.free_space import require_space
 from storage.files import FileLayer
 from storage.portable.attributes import set_mode, set_mtime
 from storage.portable.destination import WRITE_BACK_BYTES, Block, start_write_back
+from storage.portable.drive_cache import flush_drive
 from storage.portable.no_follow import FILE_FLAGS
 from storage.portable.walk import remove_empty_folders, walk
 from storage.snapshots.entries import HOLE, RESTORING, Entry, InvalidSnapshotError
@@ -302,12 +303,13 @@ class Staging:
         try:
             if len(files) > SYNCED_ALONE_MAX and layer.syncfs(fd):
                 return
+            for entry in files:
+                if entry.mode & stat.S_IRUSR:
+                    with open(f"{self._top}/{entry.path}", "rb") as file:
+                        os.fsync(file.fileno())
+            flush_drive(fd)
         finally:
             os.close(fd)
-        for entry in files:
-            if entry.mode & stat.S_IRUSR:
-                with open(f"{self._top}/{entry.path}", "rb") as file:
-                    os.fsync(file.fileno())
 
 
 def set_attributes(target: int | str, entry: Entry) -> None:

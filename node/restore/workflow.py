@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, moment
-from node.restore.damage import INCOMPLETE, stage_intact
+from node.restore.damage import INCOMPLETE, drop_collisions, stage_intact
 from node.restore.local import LocalData
 from node.restore.logs import disguised, update_logs
 from node.restore.plan import Plan, Planner, rename_unfinished
@@ -38,6 +38,7 @@ from node.watch.checkpoints import checkpoints_in
 from protocol.errors import Code, code_of
 from protocol.runs.restored_files import RestoredState
 from storage.portable.attributes import set_mode, set_mtime
+from storage.portable.spellings import SAME_NAME
 from storage.portable.walk import files_below, ignore_error
 from storage.snapshots.entries import ASIDE, PUBLISHING, RESTORING
 from storage.snapshots.listing import Listing
@@ -77,7 +78,9 @@ class Restored:
             warn(f"{path} was not restored: {why}")
         if self.missing:
             lacking = f"{counted(len(self.missing), 'path')} could not be restored"
-            message = f"{self.name} is incomplete: {lacking}; {advice_on_damage(self.older)}"
+            is_intact = {*self.missing.values()} == {SAME_NAME}
+            advice = "--only restores such a path to another directory" if is_intact else advice_on_damage(self.older)
+            message = f"{self.name} is incomplete: {lacking}; {advice}"
             raise CommandError(message, code=Code.UNAVAILABLE)
         if self.unreadable:
             message = f"{self.name} is incomplete, because the agent on {self.node} could not read all of its files"
@@ -165,6 +168,7 @@ def salvage_save(
     root = os.path.realpath(destination)
     staged = f"{root}/{RESTORING}/{SELECTED}"
     with _locked_staging(root, destination):
+        drop_collisions(f"{root}/{RESTORING}", source, listing)
         plan = Planner(root, listing, (), aside.is_current).plan()
         plan.touched.clear()  # the shares do not state the modes of the save's parents
         stage_intact(staged, source, listing, plan)
@@ -353,6 +357,7 @@ class _Job:
         listing = self._listing(source, row)
         aside = self._aside(row, listing)
         unfinished = rename_unfinished(listing)
+        drop_collisions(work, source, listing)
         own = self._own(source, listing)
         checkpoints = (
             [each for each in checkpoints_in(Path(self.root)) if each.path not in own] if self.keep_newer else []
@@ -396,6 +401,7 @@ class _Job:
         whole_folders = only.narrow(listing, self.name, must_match=not self.follows)
         if only.names_only_files_of(listing):
             source.missing.clear()  # a lost page of the listing has none of them
+        drop_collisions(f"{self.root}/{RESTORING}", source, listing)
         plan = Planner(self.root, listing, self._own(source, listing), aside.is_current).plan()
         if not self.keep_extra:
             plan.aside += [path for path in plan.extra if path.rpartition("/")[0] in whole_folders]

@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 
 DEFAULT_ACL = "system.posix_acl_default"  # linux/xattr.h
-REFUSALS = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
+REFUSALS = (errno.EPERM, errno.EACCES, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 
 
 def set_mode(target: int | str | os.PathLike[str], mode: int) -> None:

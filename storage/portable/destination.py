@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Union
 
+from .drive_cache import flush_drive
 from .errors import DamagedError, DestinationError
 from .sqlite_files import SIDECARS, SQLITE_MAGIC
 from .walk import walk
@@ -63,6 +64,7 @@ def append_blocks(file: IO[bytes], blocks: Iterable[Block], size: int, *, sync: 
     if sync:
         file.flush()
         os.fsync(file.fileno())
+        flush_drive(file.fileno())
 
 
 def start_write_back(descriptor: int, offset: int, size: int) -> None:
@@ -125,7 +127,7 @@ def _require_replaceable(target: Path, is_database: bool, any_sidecar: bool) -> 
 def fsync_tree(folder: Path) -> None:
     for _, entry in walk(folder):
         if not entry.is_symlink():
-            _fsync(Path(entry.path))
+            _fsync(Path(entry.path), is_last=False)
     _fsync(folder)
 
 
@@ -161,9 +163,11 @@ def _commit(temp_path: Path, target: Path) -> None:
     _fsync(target.parent)
 
 
-def _fsync(path: Path) -> None:
+def _fsync(path: Path, is_last: bool = True) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+        if is_last:
+            flush_drive(descriptor)
     finally:
         os.close(descriptor)

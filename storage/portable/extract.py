@@ -68,7 +68,8 @@ def _extract(source: IO[bytes] | _BlockReader, mode: str, folder: Path, write: W
     except (tarfile.TarError, EOFError) as error:
         raise _invalid(f"this is not a complete tar archive ({error})") from error
     except FileExistsError as error:
-        raise _invalid(f"{error.filename2 or error.filename} appears twice in the archive") from None
+        twice = error.filename2 or error.filename
+        raise _invalid(f"{twice} appears twice in the archive, or this disk ignores case") from None
     return files
 
 

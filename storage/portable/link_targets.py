@@ -120,7 +120,7 @@ def _may(user: int, step: _Step) -> bool:
 def _has_acl(path: PurePath) -> bool:
     try:
         return "system.posix_acl_access" in os.listxattr(path)
-    except OSError:
+    except (OSError, AttributeError):  # Python has `listxattr` only on Linux
         return False
 
 

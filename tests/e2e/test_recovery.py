@@ -21,6 +21,7 @@ from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, durable, running, written
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.command_line import spore, until
+from tests.support.desks import Mac
 from tests.support.layouts import LAYOUTS
 from tests.support.lengths import sampled
 from tests.support.rented import Machine
@@ -143,6 +144,20 @@ def test_each_kind_of_data_returns_from_a_plain_copy_of_one_root(disk, tmp_path)
     stored = {row["name"] for row in answer("verify", "--store", disk.root)["stored"] if row["whole"]}
     assert stored >= {DATABASE, "watch/run7", "model/few", "model/many", *disk.files}
     assert contents(disk.root) == before
+
+
+def test_each_kind_of_data_returns_on_a_mac(disk, tmp_path):
+    mac = Mac(tmp_path / "mac")
+    for name in (*disk.directories, "model/put.bin", DATABASE):
+        mac.spore("restore", name, tmp_path / name, "--store", disk.root)
+        assert mac.has_flushed_drive()
+    write(tmp_path / "run7/model-200.safetensors", b"edited")
+    for words in (("restore", "run7", tmp_path / "run7"), ("runs",), ("logs", "run7"), ("verify",)):
+        mac.spore(*words, "--store", disk.root)
+    shutil.rmtree(tmp_path / "run7/.spore-aside")
+    assert {name: files_of(tmp_path / name) for name in disk.directories} == disk.directories
+    assert (tmp_path / "model/put.bin").read_bytes() == disk.files["model/put.bin"]
+    assert games_in(tmp_path / DATABASE) == GAMES
 
 
 def test_the_commands_of_the_guide_recover_a_run(disk, tmp_path, monkeypatch):

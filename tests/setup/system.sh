@@ -14,6 +14,8 @@ need rsync rsync
 need sshfs sshfs
 need rclone rclone
 need bindfs bindfs
+need mkfs.exfat exfatprogs
+need mount.exfat-fuse exfat-fuse
 need ssh openssh-client
 [ -x /usr/sbin/sshd ] || missing="$missing openssh-server"
 need nft nftables

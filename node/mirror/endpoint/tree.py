@@ -10,6 +10,7 @@ from node.mirror.endpoint.access import is_ours, is_within
 from node.mirror.endpoint.channel import EndpointError, reason
 from node.mirror.endpoint.disk import PIECE_BYTES
 from node.mirror.endpoint.folder import ABSENT, Folder, LinkedFolder, ancestors, descend, joined
+from node.mirror.endpoint.spellings import folded
 from node.mirror.endpoint.sqlite_files import database_of
 
 FILE, FOLDER, LINK = "f", "d", "l"
@@ -91,6 +92,12 @@ class Tree:
     def _is_skipped(self, path: str) -> bool:
         return path in self.left or path in self.ignored
 
+    def respelled(self, paths: list[str]) -> list[str]:
+        """Return the paths that the tree has only in another case. A case-insensitive disk still finds those."""
+        unknown = [path for path in paths if not (path in self.entries or any(map(self._is_skipped, ancestors(path))))]
+        known = set(map(folded, self.entries.copy() if unknown else ()))
+        return [path for path in unknown if folded(path) in known]
+
     def real(self, path: str) -> str:
         """Return the absolute path, with the followed symlinks resolved."""
         for each in ancestors(path) if self._followed else ():
@@ -123,7 +130,7 @@ class Tree:
                 try:
                     self.left.pop(path, None)
                     if not path or self._note(folder, path, changed):
-                        waiting += self._list(folder, path)
+                        waiting += self._list(folder, path, changed)
                 except OSError as error:
                     self._drop(path, changed)
                     if error.errno not in ABSENT:
@@ -132,7 +139,7 @@ class Tree:
                     raise EndpointError(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or split it")
         return changed
 
-    def _list(self, folder: Folder, path: str) -> list[str]:
+    def _list(self, folder: Folder, path: str, changed: set[str]) -> list[str]:
         self.entering(path)
         own = os.fstat(folder.inner(path))
         if not path or path in self._followed or own.st_dev != os.stat("..", dir_fd=folder.inner(path)).st_dev:
@@ -142,7 +149,9 @@ class Tree:
         names = set(self._chosen if self._chosen and not path else os.listdir(folder.inner(path)))
         if names.issuperset(_NODE_FOLDER):
             raise OSError("it is a node's data directory, which contains its key")
-        names |= self._names.setdefault(path, set())
+        for name in self._names.setdefault(path, set()) - names:  # on a Mac, lstat still finds `a` after `mv a A`
+            self._names[path].discard(name)
+            self._drop(joined(path, name), changed)
         return [joined(path, name) for name in sorted(names, reverse=True)]
 
     def _note(self, folder: Folder, path: str, changed: set[str]) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import shlex
+import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import NamedTemporaryFile, TemporaryFile
 from typing import Any
 
 from botocore import exceptions
@@ -88,16 +89,17 @@ def _be_lenient(session: Any, env: Env) -> None:
 
 
 def _readable(path: Path, files: ExitStack) -> str:
-    """Return the path, or that of a nameless copy if botocore rejects a byte order mark or a repeated setting."""
+    """Return the path, or that of a private copy if botocore rejects a byte order mark or a repeated setting."""
     try:
         raw_config_parse(str(path))
     except exceptions.ConfigNotFound:
         pass
     except exceptions.ConfigParseError:
-        copy = files.enter_context(TemporaryFile("w+"))  # noqa: SIM115
+        is_nameless = sys.platform == "linux"  # only /proc can open such a file again
+        copy = files.enter_context(TemporaryFile("w+") if is_nameless else NamedTemporaryFile("w+"))  # noqa: SIM115
         parsed(path).write(copy)
         copy.flush()
-        return f"/proc/self/fd/{copy.fileno()}"
+        return f"/proc/self/fd/{copy.fileno()}" if is_nameless else copy.name
     return str(path)
 
 

@@ -25,7 +25,7 @@ from node.host.atomic_files import make_node_folder
 from node.ipc import runs
 from node.ipc.address import default_folder
 from node.ipc.client import Client
-from node.ipc.errors import CommandError
+from node.ipc.errors import CommandError, require_linux
 from node.objectstore.configured import location_of
 from node.objectstore.locations import OWN_FOLDER, Location, directory_in
 from node.objectstore.opening import open_bucket
@@ -239,6 +239,7 @@ def _no_such_run_error(url: str, name: str) -> CommandError:
 @contextmanager
 def bucket_at(url: str, data: Path) -> Iterator[Location]:
     """Parse a bucket's URL, and turn the block's BucketError into a CommandError."""
+    require_linux()
     with usage_errors(ValueError):
         location = location_of(url, data)
     try:

@@ -13,9 +13,9 @@ import pytest
 from node.mirror.wandb_artifacts import artifact_warnings
 from tests.support.checkpoints import wandb_log
 from tests.support.command_line import spore
+from tests.support.desks import LOCAL_SSH
 from tests.support.mirrors import read, write
 
-LOCAL_SSH = """sh -c 'for last; do :; done; eval "$last"' ssh"""
 RUN = "wandb/offline-run-20260101_120000-aaa"
 TRAINER = """
 import pathlib, wandb, wandb.sdk.interface.interface as interface
