@@ -7,6 +7,7 @@ from node.mirror.endpoint.commit import APPENDED_THERE, DATABASE_IN_USE, OPEN_TH
 from node.mirror.endpoint.fetched import FETCHED
 from node.mirror.endpoint.receiver import KEPT_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
+from node.mirror.endpoint.spellings import SAME_NAME
 from node.mirror.endpoint.staging import DAMAGED
 from protocol.errors import Code, Reason, SporeError, code_of
 
@@ -15,6 +16,7 @@ _SKIP_CODES = {
     **dict.fromkeys((BEING_WRITTEN, DAMAGED), Code.FILE_CHANGING),
     **dict.fromkeys((BUSY, DATABASE_IN_USE, OPEN_THERE), Code.FILE_IN_USE),
     **dict.fromkeys((*KEPT_THERE, APPENDED_THERE, FETCHED), Code.CONFLICT),
+    SAME_NAME: Code.CONFLICT,
 }
 
 

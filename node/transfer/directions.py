@@ -10,6 +10,8 @@ from itertools import chain, islice
 
 from node.mirror.endpoint.access import READ, WRITE, Access
 from node.mirror.endpoint.disk import sync_all
+from node.mirror.endpoint.drive_cache import flush_drive
+from node.mirror.endpoint.spellings import SAME_NAME
 from node.objectstore.bucket import Bucket
 from node.objectstore.locations import NEWER, OWN_FOLDER
 from node.objectstore.values import BucketDeniedError, Info
@@ -143,6 +145,13 @@ class ToFolder(Direction):
             raise TransferError(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
         self.view = upload_dir.view_of(self._root)
 
+    def entries(self) -> Iterator[Entry]:
+        for entry in super().entries():
+            if self._state and self._state.spellings.collides(entry.name):
+                yield entry._replace(problem=f"{entry.name} is not downloaded: {SAME_NAME}")
+            else:
+                yield entry
+
     def _one_object(self) -> Info | None:
         """Return the object that the URL names, or None for a prefix. An empty object may be a directory marker."""
         location, denied = self.bucket.location, None
@@ -199,6 +208,7 @@ class ToFolder(Direction):
             descriptor = os.open(self._root, os.O_RDONLY)
             try:
                 sync_all(descriptor)  # syncs the names; each file's content was synced before it was linked
+                flush_drive(descriptor)
             finally:
                 os.close(descriptor)
 

@@ -15,8 +15,10 @@ from contextlib import suppress
 from node.mirror.endpoint.access import WRITE, Access, is_ours
 from node.mirror.endpoint.attributes import copy_defaults, defaults_of
 from node.mirror.endpoint.disk import pieces
+from node.mirror.endpoint.drive_cache import flush_drive
 from node.mirror.endpoint.folder import LISTING, READING, Folder, descend
 from node.mirror.endpoint.moves import REPLACED, is_same_mount, keep, move, remove, short_hash, time_label
+from node.mirror.endpoint.spellings import Spellings
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, database_of
 from node.mirror.endpoint.state import lock, make_state, migrate_into
 from node.objectstore.values import Info
@@ -58,6 +60,7 @@ class DownloadState:
             migrate_into(self.path, destination, access)
         self.label = REPLACED + time_label()
         self.staging = f"{self.path}/{DOWNLOADS}"
+        self.spellings = Spellings(self.path if is_same_mount(self.path, root) else root)
         with Folder(descend(None, self.staging, make=True)) as staging:
             copy_defaults(root, staging.descriptor)
             for name in os.listdir(staging.descriptor):
@@ -141,6 +144,7 @@ class DownloadPath:
         with suppress(OSError):  # some file systems refuse; the next transfer then compares the content
             os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
+        flush_drive(descriptor)
         source = temp_file or f"/proc/self/fd/{descriptor}"
         with suppress(OSError):  # the name exists, or the file system has no hard links
             os.link(source, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from typing import Protocol
 
 from node.mirror.endpoint.disk import write_at
+from node.mirror.endpoint.drive_cache import flush_drive
 from node.mirror.endpoint.folder import LISTING
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
@@ -230,6 +231,7 @@ class Download:
         with closing(open(self._open_part_file(), "r+b", buffering=0)) as file:
             md5 = self._fetch(file.fileno(), first, size)
             os.fsync(file.fileno())
+            flush_drive(file.fileno())
         note = f"{self._id}.{number}.{md5.hex()}"
         os.close(os.open(note, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666, dir_fd=self._folder))
         self._noted.add(note)

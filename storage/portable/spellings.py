@@ -10,6 +10,7 @@ import tempfile
 import unicodedata
 from contextlib import suppress
 
+PROBE = ".spore-mirror"  # mirrors and uploads skip names with this suffix
 SAME_NAME = "this disk cannot tell its path from another one that differs only in case; use a case-sensitive volume"
 
 
@@ -19,13 +20,13 @@ def folded(path: str) -> str:
 
 
 class Spellings:
-    """Gives each name to the first path that uses it. `scratch` is a directory of spore's on the disk in question."""
+    """Gives each name to the first path that uses it. A temporary file in `scratch` probes the disk."""
 
-    def __init__(self, scratch: str) -> None:
+    def __init__(self, scratch: str, prefix: str = ".spore-part-") -> None:
         self._first: dict[str, str] = {}
         self.ignores_case = False
-        with suppress(OSError), tempfile.NamedTemporaryFile(dir=scratch, prefix=".spore-part-", suffix="a") as probe:
-            self.ignores_case = os.path.exists(probe.name[:-1] + "A")
+        with suppress(OSError), tempfile.NamedTemporaryFile(dir=scratch, prefix=prefix, suffix=PROBE) as probe:
+            self.ignores_case = os.path.exists(probe.name[:-1] + "R")
 
     def collides(self, path: str) -> bool:
         """Record a path, and return whether it or a parent has the name of an earlier, different path."""

@@ -64,6 +64,16 @@ def test_a_background_mirror_follows_edits_and_changes_of_case(mac, disk):
         mac.spore("mirrors", "stop")
 
 
+@pytest.mark.root
+def test_a_change_of_case_deletes_nothing_at_a_destination_that_ignores_it(mac, disk):
+    source = write(mac.home / "project", {"Run/Model.pt": b"weights"})
+    words = ("mirror", f"{source}/", f"me@far:{disk}/copy", "--once", *mac.ssh)
+    mac.spore(*words)
+    os.renames(source / "Run/Model.pt", source / "run/model.pt")
+    mac.spore(*words)
+    assert list(read(disk / "copy").values()) == [b"weights"]
+
+
 def test_transfer_round_trips_with_credentials_from_a_program(mac, store):
     mac.env |= store.env
     keys = [mac.env.pop(name) for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")]

@@ -146,6 +146,7 @@ def test_each_kind_of_data_returns_from_a_plain_copy_of_one_root(disk, tmp_path)
     assert contents(disk.root) == before
 
 
+@pytest.mark.soak
 def test_each_kind_of_data_returns_on_a_mac(disk, tmp_path):
     mac = Mac(tmp_path / "mac")
     for name in (*disk.directories, "model/put.bin", DATABASE):

@@ -22,6 +22,7 @@ from node.mirror.endpoint.folder import Folder, is_git_metadata, joined
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.moves import keep, move, time_label
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
+from node.mirror.endpoint.spellings import folded
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 from node.mirror.endpoint.staging import Staged, Staging, sync_folders
 from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
@@ -42,7 +43,7 @@ class Commit:
         self._place, self._folder, self._staging, self._rows, self._outcome = place, folder, staging, rows, outcome
         self._gone: list[str] = []
         self._time = time_label()
-        self._spellings = {path.lower(): path for path in (*rows, *staging.ready)}
+        self._spellings = {folded(path): path for path in (*rows, *staging.ready)}
 
     def run(self, gone: list[str]) -> None:
         ready, known = self._staging.ready, self._place.index.rows
@@ -177,7 +178,7 @@ class Commit:
 
     def _is_case_rename(self, path: str, status: os.stat_result) -> bool:
         """Detect a rename such as `readme` to `README`: on a case-insensitive file system both name the new file."""
-        other = self._spellings.get(path.lower())
+        other = self._spellings.get(folded(path))
         now = self._folder.status(other) if other else None
         return now is not None and os.path.samestat(now, status)
 

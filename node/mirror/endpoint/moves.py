@@ -13,6 +13,7 @@ from itertools import accumulate
 from node.mirror.endpoint.access import STATE
 from node.mirror.endpoint.attributes import set_mode, set_mtime
 from node.mirror.endpoint.disk import has_writer, pieces, sync_and_close
+from node.mirror.endpoint.drive_cache import flush_drive
 from node.mirror.endpoint.folder import READING, Folder, descend, joined, link_or_rename
 
 REPLACED = "replaced-"  # the subdirectories of a state directory in which `spore transfer` keeps files
@@ -71,6 +72,7 @@ def move(above: int, name: str, into: int, other: str, linked: bool = False) -> 
     finally:
         remove(into, temporary)
     sync_and_close(os.dup(into))
+    flush_drive(into)
     if not linked:
         remove(above, name)
 

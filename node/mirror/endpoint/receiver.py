@@ -14,6 +14,7 @@ from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
 from node.mirror.endpoint.generations import clone_and_swap
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
+from node.mirror.endpoint.spellings import SAME_NAME, Spellings
 from node.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, set_mode_and_mtime
 from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
@@ -95,6 +96,8 @@ class Batch:
         self._budgets: dict[str, SpaceBudget] = {}  # by staging area
         if not self._dry:
             self._staging = Staging(place, stack)
+            area = self._staging.areas.of("")
+            self._spellings = Spellings(area.path, area.prefix)
         self._offered: set[str] = set()
         self._absent: set[str] = set() if place.exists else {""}  # missing directories, whose contents need no stat
         self._replaced: set[str] = set()  # directories that are now something else here, and those below them
@@ -117,6 +120,8 @@ class Batch:
         for path, fields in entries.items():
             try:
                 self._place.require_writable(path)
+                if not self._dry and self._spellings.collides(path):
+                    raise OSError(SAME_NAME)
                 entry = Entry._make(fields[:5])
                 if entry.kind == FOLDER and not self._dry:
                     self._place.migrate_nested(path)

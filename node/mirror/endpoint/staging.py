@@ -22,6 +22,7 @@ from node.mirror.endpoint.disk import (
     sync_and_close,
     write_at,
 )
+from node.mirror.endpoint.drive_cache import flush_drive
 from node.mirror.endpoint.folder import READING, descend
 from node.mirror.endpoint.moves import nearest_folder
 from node.mirror.endpoint.staging_areas import PARTIAL, StagingAreas
@@ -108,6 +109,7 @@ class Staging:
             if len(names) <= SYNCED_SINGLY_MAX or not sync_all(area.descriptor):
                 for name in names:
                     sync_and_close(os.open(name, READING, dir_fd=area.descriptor))
+                flush_drive(area.descriptor)
 
 
 class Assembly:
@@ -181,3 +183,4 @@ def sync_folders(root: int, folders: set[str], spans_mounts: bool = False) -> No
         for folder in folders:
             with suppress(FileNotFoundError, NotADirectoryError):
                 sync_and_close(descend(root, folder))
+        flush_drive(root)
