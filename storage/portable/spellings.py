@@ -36,3 +36,7 @@ class Spellings:
             if self._first.setdefault(folded(prefix), prefix) != prefix:
                 return True
         return False
+
+    def is_respelled(self, path: str) -> bool:
+        """Return whether a recorded path names the same file in another way."""
+        return self._first.get(folded(f"/{path}")) not in (None, f"/{path}")

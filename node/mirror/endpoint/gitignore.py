@@ -10,7 +10,7 @@ import os
 import re
 import string
 import sys
-from collections.abc import Iterable
+from typing import Iterable
 
 _CLASSES = {
     "alnum": string.ascii_letters + string.digits,

@@ -321,6 +321,7 @@ class Batch:
         if place.whole and not (complete and self._complete):
             outcome.left.update(dict.fromkeys((*staging.ready, *ours), HELD_BACK))
         elif staging.ready or ours:
+            rows.update(dict.fromkeys(filter(self._spellings.is_respelled, ours)))  # their files have new names
             coming = {path: [place.writer, staged.digest] for path, staged in staging.ready.items()}
             place.index.announce(place.state, coming)
             staging.sync()
