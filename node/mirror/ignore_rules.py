@@ -43,6 +43,7 @@ class Scope(NamedTuple):
     shut: bool = False  # the directory is ignored, and was entered only for its tracked files
     in_git: bool = False
     for_git: tuple[IgnoreFile, ...] = ()  # only the lines that name `.git`; they reach into nested repositories
+    for_sky: tuple[IgnoreFile, ...] = ()  # the `.skyignore` files below the top, which apply to tracked files too
 
     def ignores(self, path: str, is_folder: bool) -> bool:
         return self.shut or _ignoring(self.files, path, is_folder) is not None
@@ -90,7 +91,10 @@ class Rules:
         if name == ".git" or scope.in_git:
             self._scopes[folder] = Scope(in_git=True, for_git=scope.for_git)
         else:
-            self._scopes[folder] = scope if self._sky else _inside(scope, full)
+            # SkyPilot passes rsync the filter `dir-merge,- .skyignore` (sky/utils/command_runner.py).
+            for_sky = scope.parsed(len(full) + 1, _lines(f"{full}/.skyignore")) + scope.for_sky
+            inner = scope if self._sky else _inside(scope, full)
+            self._scopes[folder] = inner._replace(for_sky=for_sky)
 
     def skips(self, path: str, status: os.stat_result) -> bool:
         return self.ignores(path, stat.S_ISDIR(status.st_mode))
@@ -104,6 +108,8 @@ class Rules:
         if stated is not None:
             return stated
         full = f"{self._root}/{path}"
+        if _ignoring(scope.for_sky, full, is_folder):
+            return True
         if name == ".git" or scope.in_git:
             return _ignoring(scope.for_git, full, is_folder) is not None
         return scope.ignores(full, is_folder) and full not in scope.tracked

@@ -108,6 +108,16 @@ def test_a_skyignore_replaces_gits_rules_and_exclude_overrides_both(tmp_path: Pa
     assert files(write(tmp_path, {".skyignore": b"c"})) == {"a", "b", "d"}
 
 
+@pytest.mark.parametrize("top", [".skyignore", ".gitignore"])
+def test_a_nested_skyignore_applies_below_its_directory(tmp_path: Path, top: str) -> None:
+    names = ("key", "a/key", "a/own", "a/b/key", "a/b/own", "a/c/key")
+    write(tmp_path, {**dict.fromkeys((top, *names), b""), "a/.skyignore": b"key\n/own", "a/c/.skyignore": b"!key"})
+    git(tmp_path / "a/b", "init")
+    git(tmp_path / "a/b", "add", "key")
+    assert travelling(tmp_path) & {*names} == {"key", "a/b/own", "a/c/key"}
+    assert "a/own" in travelling(tmp_path, "!own")
+
+
 def test_the_git_directory_is_sent_without_locks_unless_it_is_excluded(tmp_path: Path) -> None:
     write(tmp_path, {".git/logs/HEAD": b"", ".git/index.lock": b"", ".gitignore": b".*\nHEAD", "uv.lock": b""})
     assert travelling(tmp_path, "logs") == {".git", ".git/logs", ".git/logs/HEAD", "uv.lock"}
