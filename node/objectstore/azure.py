@@ -27,6 +27,9 @@ COPY_POLL_SECONDS = 1.0
 class Azure(Bucket):
     META = "x-ms-meta-"
 
+    def create(self) -> None:
+        self._ask("PUT", "", {"restype": "container"})
+
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
         credential = self._credentials.current()
         headers["x-ms-version"], headers["x-ms-date"] = VERSION, formatdate(now, usegmt=True)

@@ -254,6 +254,10 @@ class Bucket(ABC):
             self.quotes_etags = False
         return answer
 
+    def create(self) -> None:
+        """Create the bucket itself."""
+        raise BucketError(f"{self.named('')} does not exist; create it")
+
     def delete(self, key: str) -> None:
         with suppress(ObjectMissingError):
             self._ask("DELETE", key)

@@ -7,6 +7,7 @@ Multipart uploads support no preconditions and produce objects without an MD5
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from typing import ClassVar
@@ -26,6 +27,11 @@ class Gcs(S3):
     ENCODING: ClassVar[dict[str, str]] = {}  # list keys unencoded, which avoids ambiguity about the encoding
     ACCEPTS_GZIP = True
     payer = ""  # the project that pays for requests
+
+    def create(self) -> None:
+        """See https://cloud.google.com/storage/docs/xml-api/put-bucket-create."""
+        project = os.environ.get("GOOGLE_CLOUD_PROJECT")
+        self._ask("PUT", "", headers={"x-goog-project-id": project} if project else {})
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
         identity = self._credentials.current()

@@ -85,6 +85,12 @@ class S3(Bucket):
             sign_v4(request.method, path, query, headers, credential, (self._signed.region, "s3"), now)
         return query
 
+    def create(self) -> None:
+        """Send CreateBucket, for which us-east-1 is the default and no valid constraint (botocore's model of S3)."""
+        where = f"<LocationConstraint>{self.region}</LocationConstraint>"
+        body = document_of(f"<CreateBucketConfiguration>{where}</CreateBucketConfiguration>")
+        self._ask("PUT", "", body=None if self.region == S3.region else body)
+
     def recover(self, answer: Reply) -> bool:
         """Follow a redirect to the bucket's region, like `S3RegionRedirectorv2` in `botocore/utils.py`."""
         used, named = self._signed.region, _NAMED_REGION.search(answer.content)
