@@ -166,6 +166,7 @@ LogEvent = Literal[
     "mirror_read",  # A remote user fetched files.
     "mirror_conflict",  # A mirror met a conflict.
     "mirror_refused",  # A remote user was refused.
+    "mount_failed",  # A file of a bucket mount could not be uploaded.
     "mirror_fault",  # A mirror endpoint printed an unexpected error.
     "sent",  # A `send_to` delivery succeeded.
     "not_sent",  # A `send_to` delivery is waiting.

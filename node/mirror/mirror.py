@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,7 +17,7 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
-from node.mirror.destination import PENDING_MAX, DestinationSync, JsonObject
+from node.mirror.destination import PENDING_MAX, Connect, DestinationSync, JsonObject
 from node.mirror.endpoint.access import is_ours
 from node.mirror.endpoint.channel import EndpointError
 from node.mirror.endpoint.sender import Outcome, SyncOptions
@@ -25,6 +26,7 @@ from node.mirror.endpoint.tree import RecentChanges, Tree
 from node.mirror.errors import MirrorError, mirror_reason
 from node.mirror.ignore_rules import Rules, is_rule
 from node.mirror.inotify import Notifications
+from node.mirror.overlays import Overlay, is_bucket, layers
 from node.mirror.plans import Plan
 from protocol.errors import NO_REASON, Code
 
@@ -55,12 +57,12 @@ class Debounce:
 class Source:
     """One directory or file that a mirror watches, with the destinations it is synced to."""
 
-    def __init__(self, typed: str, plan: Plan) -> None:
-        self.typed, self._plan = typed, plan
+    def __init__(self, typed: str, plan: Plan, overlays: tuple[Overlay, ...] = ()) -> None:
+        self.typed, self.overlays, self.plan = typed, overlays, plan
         self.addresses = [read_address(text, tuple(plan.ssh), plan.python) for text in plan.pairs[typed]]
         real = os.path.realpath(typed)
         self._rules = Rules(real, plan.excludes)
-        self.tree = Tree(real) if os.path.isfile(real) else Tree(real, self._rules.skips)
+        self.tree = Tree(real) if os.path.isfile(real) else Tree(real, self._skips if overlays else self._rules.skips)
         self.tree.entering, self.tree.warning_of = self._enter, self._rules.warning_of
         if plan.follow_links:
             self.tree.following = lambda target: None
@@ -68,6 +70,13 @@ class Source:
         self.scanned = threading.Event()
         self.trouble = NO_REASON
         self.notifications: Notifications | None = None
+
+    def destination(self, address: Address, options: SyncOptions, connect: Connect) -> DestinationSync:
+        return DestinationSync(self.tree, self.typed, address, options, connect)
+
+    def _skips(self, path: str, status: os.stat_result) -> bool:
+        is_folder = stat.S_ISDIR(status.st_mode)
+        return self._rules.ignores(path, is_folder) or any(each.hides(path, is_folder) for each in self.overlays)
 
     def _enter(self, folder: str) -> None:
         if self.notifications:
@@ -78,7 +87,7 @@ class Source:
     def watch(self) -> None:
         """Watch the source until the process exits."""
         notifications = self.notifications = Notifications(self.tree.root)
-        debounce = Debounce(self._plan.debounce_seconds, self._plan.debounce_seconds_max)
+        debounce = Debounce(self.plan.debounce_seconds, self.plan.debounce_seconds_max)
         scan_at = reconcile_at = 0.0
         while True:
             now = time.monotonic()
@@ -92,7 +101,7 @@ class Source:
                 spent, now = time.thread_time() - spent, time.monotonic()
                 if now >= reconcile_at:
                     usual_seconds = max(RECONCILE_SECONDS, spent * RECONCILE_SHARE)
-                    reconcile_at = now + (self._plan.reconcile_seconds or usual_seconds)
+                    reconcile_at = now + (self.plan.reconcile_seconds or usual_seconds)
                 polling = notifications.gap or self.trouble or not self.tree.entries
                 scan_at = min(reconcile_at, now + max(POLL_SECONDS, spent * POLL_SHARE) if polling else math.inf)
             until = scan_at if debounce.due == math.inf else debounce.due
@@ -126,8 +135,11 @@ class Source:
 class Mirror:
     """Syncs every configured source to its destinations. Raises MirrorError if the configuration is invalid."""
 
-    def __init__(self, plan: Plan, dry: bool = False, take_over: bool = False) -> None:
-        self.sources = [Source(typed, plan) for typed in plan.pairs]
+    def __init__(self, plan: Plan, dry: bool = False, take_over: bool = False, mount: type[Source] = Source) -> None:
+        self.sources = [
+            (mount if is_bucket(typed) else Source)(typed, plan._replace(pairs={typed: texts}), overlays)
+            for (typed, overlays), texts in layers(plan.pairs).items()
+        ]
         self.addresses = [address for source in self.sources for address in source.addresses]
         self._directory = Path(plan.directory)
         self._options = SyncOptions(True, plan.delete, plan.whole, dry, take_over)
@@ -157,7 +169,7 @@ class Mirror:
                 source.destinations.pop(address).stop()
             for address in addresses:
                 if address not in source.destinations:
-                    made.append(DestinationSync(source.tree, source.typed, address, self._options, self._connect))
+                    made.append(source.destination(address, self._options, self._connect))
                     made[-1].scanned, source.destinations[address] = source.scanned, made[-1]
         return made
 

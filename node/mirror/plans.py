@@ -12,7 +12,7 @@ from protocol.errors import Code
 
 
 class Plan(NamedTuple):
-    """A mirror's configuration. `pairs` maps each source to its destinations, as the user typed them."""
+    """A mirror's configuration. `pairs` maps each path or bucket to its destinations, as the user typed them."""
 
     pairs: dict[str, list[str]]
     directory: str  # the local node's data directory

@@ -79,7 +79,10 @@ def sky_pairs(
     envs: Mapping[str, str] | None = None,
     note: Callable[[str], None] = lambda _: None,
 ) -> tuple[dict[str, list[str]], list[str]]:
-    """Map a SkyPilot task's sources to destinations, and explain skipped mounts. `from_bucket` downloads a bucket."""
+    """Map a SkyPilot task's sources to destinations, and explain skipped mounts.
+
+    `from_bucket` returns the path of a downloaded bucket, or the URL of one to mount.
+    """
     mounts = _mounts(file, envs or {})
     if not mounts:
         raise MirrorError(f"{file} has no `workdir` and no `file_mounts`")
@@ -93,7 +96,7 @@ def sky_pairs(
             left.append(f"{there} is skipped: {error}")
             continue
         for target, path in copies.items():
-            source = source_path(path).rstrip("/")
+            source = (path if is_url(path) else source_path(path)).rstrip("/")
             pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{target}" for host in hosts)
     if left and len(left) == len(mounts):
         raise MirrorError(f"nothing in {file} can be mirrored; {'; '.join(left)}")
@@ -110,24 +113,21 @@ def _copies(
     if mount.bucket is None:
         return copies
     try:
-        fetched = from_bucket(mount.bucket, place)
+        fetched = from_bucket(mount.bucket._replace(sources=mount.sources), place)
     except UnsupportedMountError as error:
-        remedy = f"{error}" + f", with the `endpoint` of {mount.other_store}" * bool(mount.other_store)
         if not copies:
-            raise UnsupportedMountError(remedy) from None
-        note(f"{place} is a copy, not a mount, so what jobs write there is not protected; {remedy}")
+            raise
+        note(f"{place} is a copy, not a mount, so what jobs write there is not protected; {error}")
         return copies
-    if copies:
-        raise UnsupportedMountError(
-            "a mirror cannot write where job output is stored; mount its source at another path"
-        )
     return {} if fetched is None else {place: fetched}
 
 
 def _mounts(file: Path, overrides: Mapping[str, str]) -> dict[str, Mount]:
     mounts: dict[str, Mount] = {}
     for task in documents(file):
-        envs = section(task.get("envs"), f"{file}, envs", lower=False) | dict(overrides)
+        secrets = task.get("secrets")
+        envs = section(task.get("envs"), f"{file}, envs", lower=False)
+        envs |= (secrets if isinstance(secrets, dict) else {}) | dict(overrides)
         for there, mount in _stated_mounts(task, envs, file):
             if mounts.setdefault(there, mount) != mount:
                 raise MirrorError(f"{file} has tasks with different sources for {there}; use one file per task")
@@ -193,19 +193,20 @@ class UnsupportedMountError(SporeError):
 
 
 class BucketMount(NamedTuple):
-    """A bucket in SkyPilot's `file_mounts`. `exists` is false for an output bucket, whose `url` may lack a scheme."""
+    """A bucket in SkyPilot's `file_mounts`. `exists` is false for one with a `name`, whose `url` may lack a scheme."""
 
     url: str
     mode: str = COPY
     exists: bool = True
+    other_store: str = ""  # a provider for which spore needs an endpoint
+    sources: tuple[tuple[str, str], ...] = ()  # see `Mount`
 
 
 class Mount(NamedTuple):
-    """One path of a SkyPilot task on the nodes. With both `sources` and `bucket`, SkyPilot would upload and mount."""
+    """One path of a SkyPilot task on the nodes. With both `sources` and `bucket`, the sources are uploaded first."""
 
     sources: tuple[tuple[str, str], ...] = ()  # a name below the mount, or "" for the mount itself, and a local path
     bucket: BucketMount | None = None
-    other_store: str = ""  # a provider for which spore needs an endpoint
     problem: str = ""  # why it cannot be mirrored, with the remedy
 
 
@@ -216,6 +217,8 @@ def _read_mount(stated: object, envs: dict[str, Any], where: str) -> Mount:
     if mode and mode.upper() not in MODES:
         raise MirrorError(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
     mode, is_list = mode.upper() or MODES[0], isinstance(entry.get("source"), list)
+    if _is_read_only(entry, where):
+        mode = COPY
     paths = [_filled(str(each), envs) for each in (entry["source"] if is_list else [entry.get("source")]) if each]
     for path in paths:
         if (unknown := _VARIABLE.search(path)) and not (is_url(path) or os.path.exists(os.path.expanduser(path))):
@@ -237,8 +240,17 @@ def _read_mount(stated: object, envs: dict[str, Any], where: str) -> Mount:
     except UnsupportedMountError:
         if not sources:  # a local source can be mirrored without the bucket's name
             raise
-    bucket = BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name or 'BUCKET'}", MODES[0], exists=False)
-    return Mount(tuple(sources.items()), bucket, "" if store.lower() in SCHEME_OF_STORE else store)
+        name = ""
+    scheme = SCHEME_OF_STORE.get(store.lower(), "")
+    return Mount(tuple(sources.items()), BucketMount(f"{scheme}://{name}", mode, False, "" if scheme else store))
+
+
+def _is_read_only(entry: dict[str, Any], where: str) -> bool:
+    """See `FileMountType`, `MountConfig` and `MountCachedConfig` in sky/data/storage.py."""
+    config = section(entry.get("config"), where)
+    stated = section(config.get("mount") or config.get("mount_cached"), where)
+    by_type = str(entry.get("type")).upper().endswith("_RO")
+    return flag({"read_only": by_type} | stated, "read_only", Path(where))
 
 
 def _bucket_url(source: str) -> str:

@@ -181,7 +181,8 @@ class Tunnels:
         holds_copies = not context.fleet.host(context.node).excluded
         access = access_of(context.fleet.routing_for(context.node), context.directory, context.store.root, holds_copies)
         user = unquote(requester.get(USER, ""))[:64]
-        access = access._replace(who=f"{user}@{node}", guest=requester.get(GUEST) != "0")
+        mounter = (*python_running("node.transfer.mount_request"), str(context.directory.absolute()))
+        access = access._replace(who=f"{user}@{node}", guest=requester.get(GUEST) != "0", mounter=mounter)
         command = [*python_running("node.mirror.endpoint.service", "-S"), json.dumps(access._asdict())]
         process = subprocess.Popen(command, stdin=sock.fileno(), stdout=sock.fileno(), stderr=subprocess.PIPE)
         _in_thread(self._report, process)

@@ -10,5 +10,6 @@ own `partition`, and publishes its state in a record. There is no leader.
 - Coordination: `jobs` defines the values, and `job_records` and `state_records` replicate them. `job_status` derives
   the overall status. A worker calls its agent through `rpc_client`.
 - In the agent: `job_watcher` finds jobs, `supervisor` runs workers, and `permissions` limits the buckets.
+- Bucket mounts: `mounts` copies in both directions. In the agent, `node_mounts` runs it after a `mount_request`.
 - Output: `reports` handles `result_all.json` and `--retry`, and `estimates` predicts time and cost.
 """

@@ -10,9 +10,20 @@ from node.transfer import job_records
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
+    from node.transfer.node_mounts import NodeMounts
     from node.transfer.supervisor import JobSupervisor
 
 POLL_SECONDS = 0.5  # between checks for new commits; jobs are read only after a commit
+MOUNTS_FILE = "mounts.json"  # in the data directory
+
+
+def existing_mounts(context: AgentContext) -> NodeMounts | None:
+    """Return the node's bucket mounts, or None if it never had one. The first call starts their uploads."""
+    if not (context.directory / MOUNTS_FILE).exists():
+        return None
+    from node.transfer.node_mounts import mounts_of
+
+    return mounts_of(context)
 
 
 class JobWatcher:
@@ -30,6 +41,7 @@ class JobWatcher:
 
     async def follow_jobs(self) -> None:
         context, groups = self._context, -1
+        await context.in_thread(existing_mounts, context)
         while True:
             await next_poll(POLL_SECONDS)
             if groups == context.committer.groups:

@@ -50,15 +50,15 @@ class ConfigCommands:
         return value
 
     def set(self, key: str, value: str) -> Facts:
-        return self._change(lambda text: with_value(text, keys_of(text, key), value), f"set {key} {value}")
+        return self.change(lambda text: with_value(text, keys_of(text, key), value), f"set {key} {value}")
 
     def unset(self, key: str) -> Facts:
-        return self._change(lambda text: without_value(text, keys_of(text, key)), f"unset {key}")
+        return self.change(lambda text: without_value(text, keys_of(text, key)), f"unset {key}")
 
     def apply(self, file: str | None) -> Facts:
         """Publish a file, or this node's own hosts file."""
         if file is None:
-            return self._change(lambda text: text, "apply")
+            return self.change(lambda text: text, "apply")
         text = read_text(file)
         with usage_errors(ConfigError):
             parse_fleet(text, file)
@@ -75,7 +75,7 @@ class ConfigCommands:
         )
         with Client(self._directory) as client:
             states = {peer["node"]: peer["state"] for peer in client.ask("peers")}
-        return self._change(lambda now: _with_members(text, now, states), f"rollback to {number}")
+        return self.change(lambda now: _with_members(text, now, states), f"rollback to {number}")
 
     def edit(self) -> Facts | None:
         """Open the hosts file in the user's editor, and publish the result. Returns None if nothing was changed."""
@@ -94,7 +94,7 @@ class ConfigCommands:
         os.unlink(name)
         return facts
 
-    def _change(self, edit: Callable[[str], str], note: str) -> Facts:
+    def change(self, edit: Callable[[str], str], note: str) -> Facts:
         attempts = 1
         while True:
             before = self.read()

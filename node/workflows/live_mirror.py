@@ -16,6 +16,8 @@ from node.ipc.errors import CommandError
 from node.mirror.destination import DestinationSync, listed, warnings_of
 from node.mirror.endpoint.sender import Outcome
 from node.mirror.mirror import Mirror
+from node.mirror.overlays import is_bucket
+from node.mirror.plans import Plan
 from node.mirror.registry import Registered
 from node.render.text import Fields, plain
 from node.workflows.mirror_output import place_of, remarks, summed
@@ -38,9 +40,18 @@ def main() -> None:
             os.ftruncate(1, 0)
 
 
+def mirror_of(plan: Plan, dry: bool, take_over: bool) -> Mirror:
+    """Build a mirror. The code for buckets is imported only if it mounts one."""
+    if not any(map(is_bucket, plan.pairs)):
+        return Mirror(plan, dry, take_over)
+    from node.workflows.mount_sync import MountSource
+
+    return Mirror(plan, dry, take_over, MountSource)
+
+
 def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
     """Run a mirror until its configuration file is removed, and yield its status whenever that changes."""
-    mirror = Mirror(registered.plan(), take_over=take_over)
+    mirror = mirror_of(registered.plan(), False, take_over)
     watchers = [threading.Thread(target=source.watch, daemon=True) for source in mirror.sources]
     for watcher in watchers:
         watcher.start()

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,13 +28,12 @@ from node.mirror.endpoint.receiver import Receiver
 from node.mirror.endpoint.sender import Outcome, SyncOptions
 from node.mirror.endpoint.tree import LINK_LEAVES
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
-from node.mirror.mirror import Mirror
 from node.mirror.plans import Plan, local_path, source_path
 from node.mirror.registry import Registered, folders_of, register, registered
 from node.render.text import Fields, plain
 from node.workflows.background import agent_at, is_laptop
 from node.workflows.errors import read_limit, row_code
-from node.workflows.live_mirror import statuses
+from node.workflows.live_mirror import mirror_of, statuses
 from node.workflows.mirror_output import note
 from node.workflows.progress import REDRAW_SECONDS, Position, ProgressLine
 from protocol.errors import NO_REASON, Code, Reason, code_of
@@ -74,7 +74,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     if as_json and not (once or dry or plan.background):
         raise MirrorError("--json needs --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
     once = once or not plan.pairs  # a task may have only outputs
-    mirror = Mirror(plan, dry, take_over)
+    mirror = mirror_of(plan, dry, take_over)
     _require_agent(mirror.addresses, Path(plan.directory))
     destinations = mirror.new_destinations()
     if not (once or dry):
@@ -94,6 +94,7 @@ def _plan(
     places: Sequence[str],
     task: Path | None,
     envs: Sequence[str],
+    configure: bool,
     osmo: Path | None,
     limit: str | None,
     ssh: str,
@@ -103,16 +104,16 @@ def _plan(
     """Build a mirror's configuration from the options. Also count the unsupported mounts of a SkyPilot task."""
     left, notes = list[str](), list[str]()
     if task:
-        from node.mirror.task_files import read_envs, sky_pairs
-        from node.workflows.bucket_mounts import BucketMounts
+        from node.mirror.task_files import read_envs
+        from node.workflows.bucket_mounts import task_pairs
 
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
             raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
-        pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source, read_envs(envs), note)
+        pairs, left = task_pairs(task, hosts, read_envs(envs), directory, dry, configure, stated["excludes"])
         note("unlike SkyPilot, spore propagates deletions, and ~ on a node means its workspace")
-    elif envs:
-        raise MirrorError("--env sets the variables of a SkyPilot task; pass --task too")
+    elif envs or configure:
+        raise MirrorError("--env and --configure apply to a SkyPilot task; pass --task too")
     elif len(places) < 2:
         raise MirrorError("missing destination; use `spore mirror SRC NODE:PATH`")
     else:
@@ -351,7 +352,7 @@ def run_send(
 def _run_once(queues: list[list[DestinationSync]], label: str) -> None:
     """Sync each destination once, with a thread per queue, and scan the sources while the connections open."""
     destinations = [destination for queue in queues for destination in queue]
-    threads = [threading.Thread(target=list, args=[map(DestinationSync.once, queue)], daemon=True) for queue in queues]
+    threads = [threading.Thread(target=list, args=[map(methodcaller("once"), queue)], daemon=True) for queue in queues]
     with _progress(label, lambda: [destination.sender for destination in destinations]):
         for thread in threads:
             thread.start()

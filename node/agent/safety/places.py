@@ -28,6 +28,7 @@ from node.mirror.endpoint.user_lists import DESTINATIONS, listed
 from node.mirror.outputs import outputs
 from node.mirror.permissions import workspace_of
 from node.runtime.context import DISK_ERRORS
+from node.transfer.job_watcher import existing_mounts
 from node.watch.exclusions import Scope, included_entries
 from node.watch.input_files import STATE, InputFiles
 from node.watch.registry import Registration
@@ -118,6 +119,7 @@ class Places:
         for top, files in unwatched.items():
             self._report(top, top, files, UNSTORED)
         self.compared = [top for top, files in unwatched.items() if files]
+        self._confirm_mounts()
         mirrors = self._mirrors(with_destinations)
         for top, shown in mirrors.items():
             if not ignores_directory(shown, self._ignore):
@@ -189,6 +191,17 @@ class Places:
         lacking = (differing.keys() - older.keys()) | Comparison(*terms).unrepaired(older).keys()
         self._accounted |= {*files} - {os.path.normpath(prefix + path) for path in lacking}
         self.stored.append(StoredDirectory(top, snapshot.records))
+
+    def _confirm_mounts(self) -> None:
+        """Upload the new files of the bucket mounts, and report those that their buckets do not have now."""
+        mounts = existing_mounts(self._agent)
+        if mounts is None:
+            return
+        for top in mounts.urls():
+            self.current = top
+            if not ignores_directory(top, self._ignore):
+                for why, files in mounts.push(top, confirm=True).items():
+                    self._report(top, top, files, Reason(Code.BUCKET_ERROR, why))
 
     def _mirrors(self, with_destinations: bool) -> dict[str, str]:
         """Return the directories that mirrors write to, each with the name under which it is reported."""

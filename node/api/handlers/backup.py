@@ -11,6 +11,7 @@ from node.agent.verifier.backups import verify
 from node.api import responses as r
 from node.backup.buckets import UploadResult
 from node.ipc.errors import EXIT_USAGE, ApiError
+from node.transfer.job_watcher import existing_mounts
 from protocol.clock import SCANNED_MAX
 from protocol.composites import artifact_name
 from protocol.errors import Code, Reason, code_in
@@ -52,7 +53,7 @@ async def back_up_version(agent: Agent, record: Record, timeout_seconds: float) 
 
 
 def require_bucket(agent: Agent) -> None:
-    if not agent.external.buckets.each:
+    if not (agent.external.buckets.each or existing_mounts(agent)):  # every `safe` confirms the mounts
         raise ApiError(f"this node has no bucket; {HINT}", EXIT_USAGE)
 
 

@@ -38,7 +38,7 @@ from storage.manifest.queries import InvalidQueryError, Listed
 
 CONNECTIONS_MAX = 192  # each uses a thread; a job opens one for each artifact that it reads
 READ_BYTES_MAX = 1 << 20
-OWNERS_ONLY = ("order", "end", "tell")  # jobs use the nodes' credentials, which other users may not
+OWNERS_ONLY = ("order", "end", "tell", "mount")  # jobs use the nodes' credentials, which other users may not
 
 Result = TypeVar("Result")
 _connections = threading.Semaphore(CONNECTIONS_MAX)
@@ -97,6 +97,10 @@ class RpcConnection:
             )
         if what == "allow":
             return self._allow(**asked), b""
+        if what == "mount":
+            from node.transfer.node_mounts import mounts_of
+
+            return mounts_of(self._context).mount(**asked), b""
         if what == "read":
             return {}, self._on_loop(self._read(**asked))
         works = {"order": self._order, "end": self._end, "look": self._look, "tell": self._tell}

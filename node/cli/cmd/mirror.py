@@ -40,6 +40,7 @@ limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, 
 @limit_option
 @click.option("--task", metavar="FILE", type=_FILE, help="Mirror a SkyPilot task's directories; pass only machines.")
 @click.option("--env", "envs", metavar="NAME[=VALUE]", multiple=True, help="Set a variable of the task (repeatable).")
+@click.option("--configure", is_flag=True, help="First allow the task's paths on the nodes, and create its buckets.")
 @click.option("--osmo", metavar="FILE", type=_FILE, help="Read timing and rate limit from OSMO's rsync settings.")
 @ssh_option
 @python_option

@@ -66,7 +66,7 @@ def _describe_safe(facts: dict[str, Any]) -> list[str]:
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
     directories = " and ".join(facts.get("directories", ["its root"]))
     lines = [f"safe to destroy this machine: every file in {directories} has a copy {where}, or is ignored"]
-    if "outside" in facts:
+    if facts.get("outside", {}).get("buckets"):
         lines.append(_in_buckets(facts["outside"]))
     if group := facts.get("group"):
         lines.append(f"these nodes were checked too, and can be destroyed with it: {', '.join(group)}")

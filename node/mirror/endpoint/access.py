@@ -35,6 +35,7 @@ class Access(NamedTuple):
     free_bytes_min: int = 64 << 20  # a completely full disk would stop every program on the host
     capped_device: int = -1  # the device that stores artifacts
     cap_percent: float = 100.0  # large files do not fill that device beyond this
+    mounter: tuple[str, ...] = ()  # the command that asks the agent to mount a bucket
 
     def right(self, path: str) -> int:
         return self.rights.get(self.opened_by(path), NONE)

@@ -18,6 +18,7 @@ from node.mirror.endpoint.channel import GREETING, VERSION, Channel, ChannelBrok
 from node.mirror.endpoint.destination import Destination, options_of
 from node.mirror.endpoint.gitignore import Patterns
 from node.mirror.endpoint.globs import Matches, split_glob
+from node.mirror.endpoint.mount_point import MountPoint
 from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.state import resolve_kept
@@ -46,7 +47,7 @@ def serve(channel: Channel, access: Access) -> None:
             raise EndpointError(
                 f"this endpoint has version {VERSION} of the mirror protocol; upgrade spore on both machines"
             )
-        (_send if request["do"] == "send" else _receive)(channel, request, access)
+        {"send": _send, "mount": _mount}.get(request["do"], _receive)(channel, request, access)
     except (ChannelBrokenError, EndpointError) as error:
         if isinstance(error, EndpointError):
             _log_event(access, "warning", "mirror_refused", f"was refused: {error}")
@@ -75,6 +76,21 @@ def _receive(channel: Channel, request: Head, access: Access) -> None:
     receiver = Receiver(channel, place, partial(_log_commit, place))
     channel.send({"path": place.path, "owner": place.owner, "state": place.state_path})
     receiver.serve()
+
+
+def _mount(channel: Channel, request: Head, access: Access) -> None:
+    mount = request["mount"]
+    if access.guest:
+        raise EndpointError("a mount uses the node's credentials, so only root and the agent's user may request it")
+    if access.mounter:
+        os.execv(access.mounter[0], [*access.mounter, json.dumps(mount)])  # noqa: S606 - the agent's own command
+    try:
+        point = MountPoint(mount["path"], mount["url"], mount["but"], access)
+        point.claim(mount["take_over"])
+        add_to_list(DESTINATIONS, point.path)
+        point.serve(channel)
+    except OSError as error:
+        raise EndpointError(f"{mount['path']} cannot be written: {reason(error)}") from None
 
 
 def _send(channel: Channel, request: Head, access: Access) -> None:

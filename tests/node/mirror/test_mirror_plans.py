@@ -95,6 +95,7 @@ def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home
         (b"file_mounts: {/a: {source: ['s3://b']}}", "only local paths"),
         (b"workdir: {url: 'https://example.org/r.git'}", "clone it"),
         (b"volumes: {/a: one, /b: {size: 1Gi}}", "spore watch /a.*spore watch /b"),
+        (b"secrets: {B: }\nfile_mounts: {/a: {name: $B}}", "--env B=VALUE"),
         (b"envs: {D: }\nworkdir: $D/x", "--env D=VALUE"),
         (b"envs: {D: ''}\nworkdir: $D/", "--env D=VALUE"),
         (b"file_mounts: {/a: 's3://${B}/x'}", "--env B=VALUE"),
@@ -119,7 +120,7 @@ file_mounts:
 """
 
     def unconfigured(mount: BucketMount, place: str) -> str:
-        raise UnsupportedMountError(f"add {mount.url}")
+        raise UnsupportedMountError(f"add {mount.other_store or mount.url}")
 
     monkeypatch.setenv("DATA", "my data")
     file, notes = write(home, {"task.yaml": task}) / "task.yaml", list[str]()
@@ -131,7 +132,7 @@ file_mounts:
     }
     assert notes == ["/seeded is a copy, not a mount, so what jobs write there is not protected; add gs://b"]
     assert [line.partition(" ")[0] for line in left] == ["/out", "/mnt/project"]
-    assert "`endpoint` of r2" in left[0]
+    assert "add r2" in left[0]
     assert "`spore watch /mnt/project`" in left[1]
     for word in ("SPORE_TEST_UNSET", "=1", "a b=1"):
         with pytest.raises(EndpointError, match="--env"):
