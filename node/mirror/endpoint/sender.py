@@ -118,12 +118,12 @@ class Sender:
             outcome.left.update(dict.fromkeys(missing, why))
             return []
         folder.forget()
-        gone, found = [], []
+        gone = []
         for path in missing:
             with suppress(OSError):
-                if ".." not in path.split("/"):
-                    (found if folder.status(path) else gone).append(path)
-        return gone + self._tree.respelled(found)
+                if ".." not in path.split("/") and folder.status(path) is None:
+                    gone.append(path)
+        return gone + self._tree.respelled(sorted({*missing} - {*gone}))
 
     def _commit(self, facts: dict[str, Any], outcome: Outcome) -> None:
         self._flush()

@@ -37,7 +37,7 @@ with wandb.init(group="sweep_1") as run:
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     target = f"{{host: far, user: me, paths: {{sweeps: {tmp_path}/far/sweeps, wandb: {tmp_path}/far/wandb}}}}"
-    config = f"default_target: desk\nsync_targets:\n  desk: {target}"
+    config = f"default_target: home\nsync_targets:\n  home: {target}"
     monkeypatch.chdir(write(tmp_path / "project", {".hsm/sync_config.yaml": config.encode()}))
     monkeypatch.setenv("HOME", str(tmp_path))
     return tmp_path / "project"
