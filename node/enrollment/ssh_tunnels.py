@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 FILE = "ssh_tunnels.json"
 HEARTBEAT_SECONDS = 2.0
-BACKOFF_SHARE = 0.1  # of the outage so far, so that a short outage ends soon
+BACKOFF_SHARE = 0.1  # the delay is this share of the outage, so that a short outage ends soon
 BACKOFF_SECONDS_MAX = 120.0  # a destroyed machine is dialed until the user closes its tunnel
 
 
