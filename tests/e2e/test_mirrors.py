@@ -275,3 +275,7 @@ def test_safe_reports_files_that_a_job_wrote_into_a_mirror(source: Path) -> None
         said = pair.spore("b", "safe", check=False)
         assert (said.returncode, "workspace/proj/out/best.pt" in said.stdout) == (1, True)
         pair.spore("b", "safe", "--ignore", "workspace/*")
+        write(source, {"out/best.pt": b"other weights"})
+        kept = pair.spore("a", "mirror", f"{source}/", "b:proj", "--once").stdout.partition("kept as ")[2].strip()
+        said = pair.spore("b", "safe", check=False)
+        assert (said.returncode, kept in said.stdout, Path(kept).read_bytes()) == (1, True, b"weights")

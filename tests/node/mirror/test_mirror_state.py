@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -246,3 +247,20 @@ def test_a_fetched_file_replaces_a_jobs_only_after_an_edit(here: Path, there: Pa
     assert mirrored(here, there).facts()["state"] == "equal"
     mirrored(write(here, {"out/last.pt": b"repaired"}), write(there, {"out/last.pt": b"step 3"}))
     assert everything(there) == everything(here)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("has_home", [True, False])
+def test_a_destination_needs_no_writable_parent(has_home: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    with TemporaryDirectory() as top, small_disk(Path(top, "disk"), 128) as disk:
+        here = write(Path(top), {"here/a": b"one", "home": None, "disk/there": None}) / "here"
+        monkeypatch.setenv("HOME", f"{top}/home" if has_home else "/nonexistent")
+        for closed, own in ((Path(top), "home"), (disk, "there")):
+            closed.chmod(0o755)
+            os.chown(closed / own, 54_321, -1)
+        os.seteuid(54_321)
+        try:
+            assert mirrored(here, disk / "there").facts()["state"] == "equal"
+        finally:
+            os.seteuid(0)
+        assert set(os.listdir(disk / "there")) == ({"a"} if has_home else {"a", STATE})

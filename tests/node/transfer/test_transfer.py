@@ -390,3 +390,17 @@ def test_a_download_is_published_where_times_cannot_be_set(tmp_path: Path) -> No
             file.write(b"one")
             target.publish(descriptor, target.folder, name, Info("a", 3, "etag"), overwrite=False)
     assert contents_of(tmp_path) == {"a": b"one"}
+
+
+def test_a_download_removes_the_temp_file_of_a_killed_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "O_TMPFILE")
+    state = DownloadState(str(tmp_path), str(tmp_path), login_access())
+    with closing(DownloadPath(str(tmp_path), "a", login_access(), state)) as target:
+        with open(target.temp_file()[0], "wb") as killed:
+            killed.write(b"unfinished")
+        assert os.listdir(tmp_path) == []
+        descriptor, name = target.temp_file()
+        with open(descriptor, "wb", buffering=0) as file:
+            file.write(b"one")
+            target.publish(descriptor, target.folder, name, Info("a", 3, "etag"), overwrite=False)
+    assert (contents_of(tmp_path), os.listdir(state.staging)) == ({"a": b"one"}, [])
