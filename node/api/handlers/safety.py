@@ -28,6 +28,7 @@ from node.api.waiting import snapshot_if_watched, wait_for_backup, wait_for_vers
 from node.ingest.barrier import ingest_barrier
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
+from node.transfer.job_watcher import existing_mounts
 from protocol import events as e
 from protocol.errors import Code, Reason, code_in, reason_of
 from protocol.fleet import matches_any
@@ -192,7 +193,7 @@ class SafetyHandler:
             "two_nodes": is_pair and not agent.fleet.states_min_copies(None, agent.node),
             "group": list(members),
         }
-        if agent.external.buckets.each:
+        if agent.external.buckets.each or existing_mounts(agent):
             response["buckets"] = True
         return {**response, "outside": backups} if backups else response
 
