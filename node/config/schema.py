@@ -198,7 +198,7 @@ class SharedSettings(Section):
     allowed_paths: dict[str, AllowedSettings] | None = _setting(
         "section",
         "more directories for mirrors, by name; the longest matching path applies",
-        max_length=64,
+        max_length=512,  # each task adds a few; all are passed to an endpoint in one argument of at most 128 KiB
     )
 
 

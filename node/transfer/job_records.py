@@ -25,6 +25,7 @@ from protocol.values import Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
+MOUNTS_FILE = "mounts.json"  # in the data directory, because bucket mounts are not replicated
 ORDERS, STATES, PAGES = (f"{RESERVED_KIND}/transfer-{word}" for word in ("orders", "states", "pages"))
 JOB_SLOTS = 8  # concurrent jobs that one node can submit
 ORDERS_MAX = 10_000  # per cluster

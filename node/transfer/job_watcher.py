@@ -14,12 +14,11 @@ if TYPE_CHECKING:
     from node.transfer.supervisor import JobSupervisor
 
 POLL_SECONDS = 0.5  # between checks for new commits; jobs are read only after a commit
-MOUNTS_FILE = "mounts.json"  # in the data directory
 
 
 def existing_mounts(context: AgentContext) -> NodeMounts | None:
     """Return the node's bucket mounts, or None if it never had one. The first call starts their uploads."""
-    if not (context.directory / MOUNTS_FILE).exists():
+    if not (context.directory / job_records.MOUNTS_FILE).exists():
         return None
     from node.transfer.node_mounts import mounts_of
 

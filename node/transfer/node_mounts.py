@@ -24,7 +24,7 @@ from node.mirror.permissions import access_of
 from node.objectstore.bucket import Bucket
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import Info, RequestControl
-from node.transfer.job_watcher import MOUNTS_FILE
+from node.transfer.job_records import MOUNTS_FILE
 from node.transfer.jobs import TransferError
 from node.transfer.mounts import SCAN_SECONDS, SCAN_SHARE, Files, MountPass, download_objects, upload_files
 from node.transfer.permissions import allowed

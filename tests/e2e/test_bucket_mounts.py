@@ -122,8 +122,8 @@ def over_ssh(folder: Path, host: str, *more: str) -> list[str]:
 @pytest.mark.parametrize("scheme", ["s3", *(pytest.param(each, marks=pytest.mark.soak) for each in ("gs", "az"))])
 def test_a_job_moves_between_ssh_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str) -> None:
     kind = {"gs": "gcs", "az": "azure"}.get(scheme, scheme)
-    mounts = f"out: {{name: saves, store: {kind}, source: seed}}, out/key: prod/a, ./conf/: prod"
-    files = {"code/conf/a": b"debug", "code/conf/b": b"b", "code/out/old": b"", "prod/a": b"prod", "seed/last": b"0"}
+    mounts = f"out: {{name: saves, store: {kind}, source: [seed/last]}}, out/key: prod/a, ./conf/: prod"
+    files = {"code/conf/a": b"debug", "code/conf/b": b"b", "prod/a": b"prod", "seed/last": b"0"}
     write(tmp_path, {**files, "task.yaml": f"workdir: code\nfile_mounts: {{{mounts}}}".encode()})
     one, two, url = tmp_path / "one/sky_workdir/out", tmp_path / "two/sky_workdir/out", f"{scheme}://saves"
 
@@ -134,6 +134,7 @@ def test_a_job_moves_between_ssh_hosts(tmp_path: Path, monkeypatch: pytest.Monke
         for name, value in {**store.env, "XDG_CACHE_HOME": tmp_path, "XDG_STATE_HOME": tmp_path}.items():
             monkeypatch.setenv(name, str(value))
         monkeypatch.delenv("AWS_PROFILE", raising=False)
+        assert mirror("one") == 0  # without the bucket, this copies its source
         assert mirror("one", "--configure") == 0
         assert read(one.parent) == {"conf/a": b"prod", "conf/b": b"b", "out/last": b"0", "out/key": b"prod"}
         saved = {"last": b"1", "step-1/w": b"1", "best": b"1"}
@@ -148,6 +149,7 @@ def test_a_job_moves_between_ssh_hosts(tmp_path: Path, monkeypatch: pytest.Monke
                 live.terminate()
         assert store.contents(url) == saved
 
+        write(tmp_path, {"code/out/hidden by the bucket": b""})
         write(two, {"notes": b"private"})
         assert mirror("two") == 1
         assert store.contents(url) == saved

@@ -14,10 +14,12 @@ from node.mirror.endpoint.access import WRITE, Access
 from node.mirror.endpoint.channel import Channel, EndpointError, Head
 from node.mirror.endpoint.destination import Destination, owner_of
 from node.mirror.endpoint.disk import is_settled
-from node.mirror.endpoint.index import Row
+from node.mirror.endpoint.folder import ancestors
+from node.mirror.endpoint.index import Row, SyncIndex, read_index
 from node.mirror.endpoint.receiver import Receiver
 from node.mirror.endpoint.sender import Sender, SyncOptions
-from node.mirror.endpoint.tree import FILE, LINK, Tree
+from node.mirror.endpoint.state import existing_states
+from node.mirror.endpoint.tree import FILE, LINK, Entry, Tree
 
 WHO = "mount"  # takes the place of a login in the owner, so that any machine can continue the mount
 OBJECT = "object"  # the `mark` of a row whose digest is an ETag
@@ -59,12 +61,16 @@ class MountPoint:
             if owner == self.owner:
                 return
             self.tree.scan()
-            files = {name: entry for name, entry in self.tree.entries.items() if entry.kind == FILE}
+            files = []
             rows: dict[str, Row | None] = dict.fromkeys(place.index.rows)
-            for name, row in place.index.rows.items():
-                if name in files and row[2:4] == files[name][2:4] and row.mark != OBJECT:  # a mirror has sent it
+            indexes: dict[str, list[SyncIndex]] = {}
+            for name, entry in self.tree.entries.items():
+                if entry.kind != FILE:
+                    continue
+                if row := _mirrored(f"{self.path}/{name}", entry, indexes):
                     rows[name] = row._replace(writer=place.writer)
-                    del files[name]
+                else:
+                    files.append(name)
             if files and not take_over:
                 remedy = "move them away, or pass --take-over to upload them"
                 raise EndpointError(f"{self.path} has files from before the mount, such as {min(files)}; {remedy}")
@@ -131,3 +137,15 @@ class MountPoint:
                 channel.send({"do": "end", "left": outcome.left})
             else:
                 Receiver(channel, self._place).serve()
+
+
+def _mirrored(path: str, entry: Entry, indexes: dict[str, list[SyncIndex]]) -> Row | None:
+    """Return the row of a file that is as some mirror sent it. `indexes` caches the indexes by destination."""
+    for top in sorted(ancestors(path)):
+        if top not in indexes:
+            indexes[top] = [read_index(state) for state in existing_states(top) if os.access(state, os.R_OK)]
+        for index in indexes[top]:
+            for row in index.rows.values() if top == path else [index.rows.get(path[len(top) + 1 :])]:
+                if row and row.mark != OBJECT and (row.size, row.mtime_ns) == (entry.size, entry.mtime_ns):
+                    return row
+    return None
