@@ -32,6 +32,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.effects import Report
 from protocol.errors import Code, SporeError, reason_of
 from protocol.fleet import Fleet
+from protocol.gossip.capabilities import BATCHES
 from protocol.gossip.config_history import ConfigHistory, ConfigVersion, spare_slot, version_of
 from protocol.gossip.documents import CONFIGS
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 LOCAL_SUFFIX = ".local"  # for a hosts file with local edits that a published version replaced
+OLDER_PATHS_MAX = 64  # releases without BATCHES reject a hosts file with more `allowed_paths`
 NOTE_CHARACTERS_MAX = 200  # one line of `spore config history`
 NAMED_MAX = 5  # nodes in one alarm
 SETTLE_SECONDS = 3.0  # after a change, the nodes differ for a moment, which is no alarm
@@ -222,6 +224,10 @@ class Configuration(Follower):
                 raise EditError(f"it does not list {name}, which is running; run `spore leave` there first")
         if any(host.issuer for host in now.hosts.values()) and not any(host.issuer for host in fleet.hosts.values()):
             raise EditError("it marks no host as an issuer; mark another one with `issuer: true` first")
+        older = self._context.core.capabilities.lacking(BATCHES)
+        if older and _most_paths(now) <= OLDER_PATHS_MAX < _most_paths(fleet):
+            remedy = f"remove some with `spore config edit`, or upgrade {_named(older)}"
+            raise EditError(f"older releases accept only {OLDER_PATHS_MAX} `allowed_paths`; {remedy}")
 
     async def _publish(self, text: str, note: str, joined: str) -> ConfigVersion:
         line = " ".join(note.split())[:NOTE_CHARACTERS_MAX]
@@ -293,6 +299,10 @@ class Configuration(Follower):
         alarms += map(self.describe_loss, self.history.lost_changes(self._context.node))
         number, version_id = (installed.number, installed.id) if installed else (0, "")
         return {"version": number, "id": version_id, "differing": differing, "alarms": alarms}
+
+
+def _most_paths(fleet: Fleet) -> int:
+    return max(len(fleet.routing_for(node).allowed_paths) for node in ("", *fleet.hosts))
 
 
 def _named(nodes: list[str]) -> str:
