@@ -174,9 +174,12 @@ class DestinationSync:
     def _rate_now(self) -> float:
         return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
 
+    def _warnings(self) -> dict[str, str]:
+        return self.tree.warnings()
+
     def new_warnings(self) -> dict[str, str]:
         """Return the warnings that were added since the last call."""
-        before, self._warned = self._warned, self.tree.warnings()
+        before, self._warned = self._warned, self._warnings()
         return {path: text for path, text in self._warned.items() if path not in before}
 
     def facts(self, named_max: int | None = NAMED_MAX) -> JsonObject:
@@ -205,7 +208,7 @@ class DestinationSync:
             "bytes_per_second": round(self._rate_now() if state == "sending" else self._rate),
             "changed_at": self._changed_at or None,
             **listed(self.outcome._replace(left=left), named_max),
-            "warnings": warnings_of(self.tree.warnings(), named_max),
+            "warnings": warnings_of(self._warnings(), named_max),
         }
 
 

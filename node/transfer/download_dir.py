@@ -99,13 +99,7 @@ class DownloadPath:
         return os.open(self.name, READING, dir_fd=self.folder)
 
     def require_space(self, size: int) -> None:
-        access, disk = self._access, os.fstatvfs(self.folder)
-        if not disk.f_blocks:  # the file system does not report its size
-            return
-        left = disk.f_bavail * disk.f_frsize - size
-        used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + size
-        over_cap = 100 * used > access.cap_percent * (used + left)
-        if left < access.free_bytes_min or (over_cap and os.fstat(self.folder).st_dev == access.capped_device):
+        if size > self._access.room_bytes(self.folder):
             raise TransferError(
                 f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL
             )

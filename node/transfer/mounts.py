@@ -28,12 +28,14 @@ from node.objectstore.copies import preserve
 from node.objectstore.locations import OWN_FOLDER
 from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, BucketUnusableError, Info
+from node.render.text import in_bytes
 from node.transfer.directions import ToFolder
 from node.transfer.download_dir import problem_of, stamp_ns
 from node.transfer.jobs import State, TransferError, TransferJob
 from node.transfer.local import run
 from node.transfer.markers import without_markers
 from node.transfer.partition import Entry
+from node.transfer.unfinished_files import UnfinishedFiles, unfinished_elsewhere
 from node.transfer.upload_dir import FileSource
 
 SCAN_SECONDS, SCAN_SHARE = 2.0, 20  # between scans: at least this long, and this multiple of a scan's CPU time
@@ -41,6 +43,7 @@ BATCH_BYTES_MAX = 1 << 30  # bounds the temporary files of a mount over SSH
 BATCH_FILES_MAX = 2_000  # bounds the work that is repeated after an interruption
 THREADS = 8
 REPLACED = "another writer has replaced its object; `spore mirror --task` downloads that version"
+A_LINK = "it is a symlink, which a bucket cannot store"
 
 Files = Mapping[str, MountedFile]
 
@@ -66,13 +69,18 @@ class MountPass:
         self._scan = directory.scan(everything)
         self._files = {name: MountedFile(*fields) for name, fields in self._scan["files"].items()}
         self._was_used = any(file.etag for file in self._files.values())
+        self._warnings = dict.fromkeys(self._scan["links"], A_LINK)
         self.outcome = Outcome({}, {}, self._scan["left"])
 
     def result(self) -> Head:
-        return {"outcome": self.outcome, "links": self._scan["links"], "count": self._scan["count"]}
+        return {"outcome": self.outcome, "warnings": self._warnings, "count": self._scan["count"]}
 
-    def push(self) -> None:
+    def push(self, unfinished: UnfinishedFiles) -> None:
+        owed = {name: file.etag for name, file in self._files.items() if file.written}
+        unfinished.store(self._bucket, self._scan["writer"], owed)
         self._upload({name: file for name, file in self._files.items() if file.touched})
+        owed = {name: etag for name, etag in owed.items() if self._files[name].touched}
+        unfinished.store(self._bucket, self._scan["writer"], owed)
 
     def confirm(self) -> None:
         """After `push`, check that the bucket has each file now, and upload those that it has lost."""
@@ -91,15 +99,22 @@ class MountPass:
         left: dict[str, str] = {}
         deleted = self._scan["deleted"] if self._was_used else {}
         objects = {}
+        etags = {}
+        needed_bytes = 0
         for name, info in objects_in(self._bucket):
+            etags[name] = info.etag
             file = self._files.get(name)
             known = file.etag if file else deleted.get(name)
             if known == info.etag or (file and file.touched) or any(is_within(name, path) for path in but):
                 continue
             if problem := problem_of(name):
                 left[name] = problem
-            else:
-                objects[name] = info
+                continue
+            objects[name] = info
+            needed_bytes += info.size - (file.size if file else 0)
+            if needed_bytes > self._scan["room"]:
+                return {"": too_large(self._bucket, self._scan["room"])}
+        self._warnings = unfinished_elsewhere(self._bucket, self._scan["writer"], etags) | self._warnings
         wanted = {name: MountedFile(info.size, stamp_ns(info), etag=info.etag) for name, info in objects.items()}
         for batch in _batches(wanted):
             for name in self._directory.record(batch, True)["names"]:  # from an interrupted pass, or from a mirror
@@ -118,6 +133,13 @@ class MountPass:
                 self._files[name] = file._replace(touched=False)
                 if file.etag != batch[name].etag:
                     self.outcome.changes[name] = CHANGED if batch[name].etag else NEW, file.size
+
+
+def too_large(bucket: Bucket, room_bytes: int) -> str:
+    return (
+        f"{bucket.location} is not downloaded, because it needs more than the {in_bytes(room_bytes)} that the disk "
+        "has room for; free space, delete old objects, or name a subdirectory of the bucket as the `source`"
+    )
 
 
 def _batches(files: Files) -> Iterator[dict[str, MountedFile]]:

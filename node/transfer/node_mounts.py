@@ -30,6 +30,7 @@ from node.transfer.mounts import SCAN_SECONDS, SCAN_SHARE, Files, MountPass, dow
 from node.transfer.permissions import allowed
 from node.transfer.rpc_client import AgentRateLimiter
 from node.transfer.runner import TRANSFER_ERRORS
+from node.transfer.unfinished_files import UnfinishedFiles
 from protocol.effects import Report
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class NodeMounts:
         self._context = context
         self._file = context.directory / MOUNTS_FILE
         self._locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)  # by path; "" is for the file
+        self._unfinished: defaultdict[str, UnfinishedFiles] = defaultdict(UnfinishedFiles)
         self._mounts: dict[str, Head] = {}
         try:
             self._mounts = json.loads(self._file.read_bytes())
@@ -73,7 +75,7 @@ class NodeMounts:
                 directory.claim(take_over)
                 self._register(directory.path, {"url": url, "but": but})
                 work = MountPass(directory, bucket, everything=pull)
-                work.push()
+                work.push(self._unfinished[directory.path])
                 failed = work.pull(but) if pull else {}
                 work.outcome.left.update(failed)
         except TRANSFER_ERRORS as error:
@@ -119,11 +121,13 @@ class NodeMounts:
                 return {}
             try:
                 directory = self._directory(path, **self._mounts[path])
+                if directory.path != path:  # a local user must not choose what the agent uploads
+                    raise TransferError("its path has become a symlink; remove that")
                 if owner_of(path) not in ("", directory.owner):  # a mirror has taken it over
                     return {}
                 with self._bucket(url) as bucket:
                     work = MountPass(directory, bucket, everything=confirm)
-                    work.push()
+                    work.push(self._unfinished[path])
                     if confirm:
                         work.confirm()
             except TRANSFER_ERRORS as error:

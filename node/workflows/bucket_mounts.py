@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from node.mirror.addresses import read_address
-from node.mirror.endpoint.access import is_ours
+from node.mirror.endpoint.access import is_ours, login_access
 from node.mirror.endpoint.channel import ChannelBrokenError
 from node.mirror.endpoint.folder import joined
 from node.mirror.endpoint.mount_point import MountedFile
@@ -28,9 +28,9 @@ from node.objectstore.configured import location_of
 from node.objectstore.credentials.aws_settings import Settings
 from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketError, RequestControl
+from node.objectstore.values import BucketError, BucketUnavailableError, RequestControl
 from node.transfer.local import download
-from node.transfer.mounts import objects_in, upload_files
+from node.transfer.mounts import objects_in, too_large, upload_files
 from node.workflows.mirror_output import note
 from node.workflows.task_settings import TaskSettings
 from storage.portable.walk import files_below, ignore_error, remove_empty_folders
@@ -59,14 +59,14 @@ def task_pairs(
     finally:  # also if nothing can be mirrored yet
         paths = {os.path.normpath(path) for path in mounts.paths if path.strip("/.")}
         lacking = sorted(path for path in paths | mounts.urls if not settings.allows(path))
-        steps = [f"allow {', '.join(lacking)} on the nodes"] * bool(lacking)
+        steps = [f"allow {', '.join(lacking)} on {settings.scope}"] * bool(lacking)
         steps += [f"create {url}" for url in sorted(mounts.absent)]
         if steps and (dry or not configure):
             words = [word for word in sys.argv[1:] if word not in ("--dry-run", "--configure")]
             note(f"to {' and '.join(steps)}, run `{shlex.join(['spore', *words, '--configure'])}`")
     if lacking and configure and not dry:
         settings.allow(lacking)
-        note(f"the hosts file now allows {', '.join(lacking)}; `spore config rollback` undoes that")
+        note(f"the hosts file now allows {', '.join(lacking)} on {settings.scope}; `spore config rollback` undoes that")
     return pairs, left
 
 
@@ -114,7 +114,7 @@ class BucketMounts:
             except UnsupportedMountError as error:
                 if not mount.exists:
                     raise
-                note(f"{place} is a copy, not a mount; {error}")
+                note(f"{place} is a copy, not a mount, so what jobs write there is not protected; {error}")
         if self._dry:
             note(f"{location} would be fetched to this machine, and mirrored to {place}")
             return None
@@ -154,9 +154,10 @@ class BucketMounts:
                 self.absent.add(url)
                 self.urls.add(url)
                 raise UnsupportedMountError(f"{url} does not exist; {CONFIGURE}") from None
-            if self._over_ssh or mount.sources:
+            may_pass = mount.exists and isinstance(error, BucketUnavailableError)  # no reason to make it a copy
+            if (self._over_ssh or mount.sources) and not may_pass:
                 raise UnsupportedMountError(str(error)) from None
-            note(f"{error}; the nodes use their own credentials")
+            note(f"{error}; the mount is tried anyway")
         self.urls.add(url)
         if not is_allowed:
             raise UnsupportedMountError(f"the nodes may not write to {url}; {CONFIGURE}")
@@ -186,11 +187,11 @@ class BucketMounts:
         """Update the local cache of the bucket, downloading only the changes, and return its path."""
         mark = sha256(f"{location.endpoint} {location.url(location.folder)}".encode()).hexdigest()[:12]
         folder = cache_folder() / f"{location.bucket}-{mark}"
+        names, single = _listed(location, folder)
         note(f"{location} is fetched once, to {folder}")
         failed = [each for each in download(location, folder, overwrite=True) if not _is_ours(each.name)]
         if failed:
             raise ChannelBrokenError(f"{location} cannot be fetched: {failed[0].error}")
-        names, single = _listed(location)
         _keep_only(folder, names)
         if single:
             return str(folder / single)
@@ -199,13 +200,22 @@ class BucketMounts:
         return str(folder)
 
 
-def _listed(location: Location) -> tuple[set[str], str]:
-    """Return the names under a location, and the file name if the location is a single object."""
+def _listed(location: Location, folder: Path) -> tuple[set[str], str]:
+    """Return the names under a location, and the file name if it is a single object. They must fit in `folder`."""
+    room_bytes = max(0, login_access().room_bytes(str(folder.parent)))
+    needed_bytes = 0
+    names = set()
     try:
         with open_bucket(location) as bucket:
             one = bucket.stat(location.prefix) if location.prefix != location.folder else None
             below = () if one and one.size else bucket.objects(location.folder)
-            names = {each.key.removeprefix(location.folder) for each in below}
+            for each in below:
+                name = each.key.removeprefix(location.folder)
+                names.add(name)
+                if not (_is_ours(name) or os.path.lexists(f"{folder}/{name}")):
+                    needed_bytes += each.size
+                if needed_bytes > room_bytes:
+                    raise ChannelBrokenError(f"{folder.parent}: {too_large(bucket, room_bytes)}")
     except BucketError as error:
         raise ChannelBrokenError(str(error)) from None
     single = "" if names else location.prefix.rpartition("/")[2]

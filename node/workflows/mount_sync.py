@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 from node.mirror.addresses import Address
 from node.mirror.connection import paced
-from node.mirror.destination import NAMED_MAX, RETRY_SECONDS_SLOW, Connect, DestinationSync, JsonObject, warnings_of
+from node.mirror.destination import NAMED_MAX, RETRY_SECONDS_SLOW, Connect, DestinationSync, JsonObject
 from node.mirror.endpoint.access import login_access
 from node.mirror.endpoint.channel import Channel, EndpointError, Head
 from node.mirror.endpoint.destination import Destination
@@ -33,10 +33,9 @@ from node.objectstore.opening import open_bucket
 from node.objectstore.values import Info, RequestControl
 from node.transfer.mounts import SCAN_SECONDS, SCAN_SHARE, Files, MountPass, download_objects, upload_files
 from node.transfer.runner import TRANSFER_ERRORS
+from node.transfer.unfinished_files import UnfinishedFiles
 from node.workflows.bucket_mounts import cache_folder
 from protocol.errors import NO_REASON, Code
-
-A_LINK = "it is a symlink, which a bucket cannot store"
 
 
 class _Spool(Destination):
@@ -104,7 +103,7 @@ class _MountSync(DestinationSync):
         # Only on request, because each worker would otherwise collect the checkpoints of all others.
         self._keeps_pulling = bool(source.plan.reconcile_seconds)
         self._pull_seconds = source.plan.reconcile_seconds or RECONCILE_SECONDS
-        self._result: Head = {"links": [], "count": 0}
+        self._result: Head = {"warnings": {}, "count": 0}
 
     def once(self) -> None:
         next(self._passes(), None)
@@ -113,11 +112,13 @@ class _MountSync(DestinationSync):
         seconds = SCAN_SECONDS
         while self._rest(0):
             before = self.why
+            reported = False
             for outcome in self._passes():
                 seconds = SCAN_SECONDS
                 self.outcome = outcome._replace(changes={})
-                if outcome.changes:
+                if outcome.changes or not reported:  # the first pass may have only failures and warnings
                     on_result(self, outcome)
+                reported = True
             if self.why != before:
                 on_result(self, None)
             time.sleep(seconds)
@@ -152,7 +153,9 @@ class _MountSync(DestinationSync):
         except EndpointError as error:
             if "KeyError('path')" not in str(error):  # the answer of 0.5.0 and older
                 raise
-            raise MirrorError("this node's release has no mounts; upgrade it", Code.UNSUPPORTED_REQUEST) from None
+            raise MirrorError(
+                "this node's release has no mounts; upgrade it, or set `mode: COPY`", Code.UNSUPPORTED_REQUEST
+            ) from None
         self.path = answer["path"]
         self._options = self._options._replace(take_over=False)
         return answer
@@ -171,13 +174,14 @@ class _MountSync(DestinationSync):
         control = RequestControl(paced(self._plan.bytes_per_second))
         with self._connect(self.address) as channel, open_bucket(location, control) as bucket:
             self._open(channel)
+            unfinished = UnfinishedFiles()
             pull_at = 0.0
             failed: dict[str, str] = {}  # the downloads, which stay reported until the next attempt
             while not self._stopped:
                 began = time.monotonic()
                 work = MountPass(_SshDirectory(channel), bucket, everything=began >= pull_at)
                 pause_seconds = max(SCAN_SECONDS, (time.monotonic() - began) * SCAN_SHARE)
-                work.push()
+                work.push(unfinished)
                 if began >= pull_at:
                     failed = work.pull(self._but)
                     pull_at = time.monotonic() + self._pull_seconds if failed or self._keeps_pulling else math.inf
@@ -185,9 +189,11 @@ class _MountSync(DestinationSync):
                 yield work.result()
                 self._rest(min(pause_seconds, self._pull_seconds))
 
+    def _warnings(self) -> dict[str, str]:
+        return dict(self._result["warnings"])
+
     def facts(self, named_max: int | None = NAMED_MAX) -> JsonObject:
         facts = super().facts(named_max)
         if facts["state"] == "behind" and not self.outcome.left:  # an empty bucket is no error
             facts |= {"state": "equal", "why": NO_REASON}
-        links = dict.fromkeys(self._result["links"], A_LINK)
-        return facts | {"files": self._result["count"], "warnings": warnings_of(links, named_max)}
+        return facts | {"files": self._result["count"]}

@@ -34,6 +34,7 @@ class TaskSettings:
     def __init__(self, hosts: Sequence[str], directory: Path) -> None:
         self._directory = directory
         self.routings: dict[str, Routing] = {}
+        self.scope = "the nodes"  # to which new entries apply
         if patterns := tuple(host.lower() for host in hosts if "@" not in host):
             agent_at(directory)
             with suppress(ConfigError), Client(directory) as client:
@@ -41,6 +42,8 @@ class TaskSettings:
                 nodes = [peer["node"] for peer in client.ask("peers") if matches_any(patterns, peer["node"])]
                 globs = [pattern for pattern in patterns if pattern in fleet.hosts or re.search(r"[*?\[]", pattern)]
                 self.routings = {node: fleet.routing_for(node) for node in nodes or globs}
+                if self.routings.keys() - fleet.hosts.keys():
+                    self.scope = "every node of the cluster that has no `allowed_paths` of its own"
 
     def allows(self, path: str) -> bool:
         """Return whether all the nodes may write to a path or a bucket."""

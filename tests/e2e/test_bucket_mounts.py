@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ import pytest
 from tests.support.agents import GENEROUS_SECONDS, running, signalled
 from tests.support.buckets import STORES, s3_store
 from tests.support.folders import read_folder
-from tests.support.gates import error
+from tests.support.gates import Asked, Reply, error
 from tests.support.mirrors import read, write
 
 pytestmark = pytest.mark.processes
@@ -104,6 +105,11 @@ def test_a_node_mounts_a_bucket_after_the_printed_command(tmp_path: Path, monkey
         assert not fleet.ask("gpu", "safe", deadline_seconds=GENEROUS_SECONDS)["safe"]
 
         shutil.rmtree(out)
+        write(fleet.nodes["gpu"].folder, {"workspace/other/secret": b"private"})
+        out.symlink_to(fleet.nodes["gpu"].folder / "workspace/other")
+        assert "become a symlink" in fleet.spore("gpu", "safe", check=False).stdout
+        shutil.rmtree(out.resolve())
+        out.unlink()
         fleet.until(fleet.meshed, "the nodes are connected", GENEROUS_SECONDS)
         fleet.spore("desk", *command)
         assert read(out) == saved | {"last.pt": b"six"}
@@ -166,3 +172,50 @@ def test_a_job_moves_between_ssh_hosts(tmp_path: Path, monkeypatch: pytest.Monke
         assert mirror("one") == 0
         assert read(one) == {"last": b"2", "best": b"3", "step-1/w": b"1", "notes": b"private", "key": b"prod"}
         assert sorted(store.contents(f"{url}/.spore/versions").values()) == [b"2", b"old"]
+
+
+def test_half_a_checkpoint_and_a_huge_bucket_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mirror(host: str) -> str:
+        done = subprocess.run(over_ssh(tmp_path, host, "--once"), cwd=tmp_path, capture_output=True, check=False)
+        return f"exit {done.returncode}: {(done.stdout + done.stderr).decode()}"
+
+    def vanish(asked: Asked, forward: Callable[[], Reply]) -> Reply:
+        uploader.kill()
+        return error(403, "AccessDenied")
+
+    def inflate(asked: Asked, forward: Callable[[], Reply]) -> Reply:
+        reply = forward()
+        reply.body = reply.body.replace(b"<Size>2<", b"<Size>%d<" % 2**45)
+        return reply
+
+    with s3_store() as store:
+        for name, value in {**store.env, "XDG_CACHE_HOME": tmp_path, "XDG_STATE_HOME": tmp_path}.items():
+            monkeypatch.setenv(name, str(value))
+        monkeypatch.delenv("AWS_PROFILE")
+        store.sdk.create_bucket(Bucket="halves")
+        store.write("s3://halves/optimizer", b"1")
+        (tmp_path / "task.yaml").write_text("file_mounts: {~/out: {source: 's3://halves'}}")
+        assert "exit 0" in mirror("one")
+        write(tmp_path / "one/out", {"model": b"2", "optimizer": b"22"})
+        store.gate.fail(1, vanish, lambda asked: asked.key.endswith("optimizer"))
+        uploader = subprocess.Popen(over_ssh(tmp_path, "one", "--once"), cwd=tmp_path)
+        uploader.wait()
+        assert "warning: optimizer: another machine" in mirror("two")
+        assert "warning" not in mirror("one") + mirror("two")
+        assert store.sdk.list_objects_v2(Bucket="halves")["KeyCount"] == 2
+
+        store.gate.rule = inflate
+        assert re.match(r"(?s)exit 1.*has room for", mirror("three"))
+        assert read(tmp_path / "three/out") == {}
+        (tmp_path / "task.yaml").write_text("file_mounts: {~/data: 's3://halves'}")
+        assert re.match(r"(?s)exit 1.*has room for", mirror("three"))
+
+
+def test_settings_stay_readable_for_older_releases() -> None:
+    paths = str({f"p{number}": {"path": f"/data/{number}"} for number in range(65)})
+    with running({"desk": {}}) as fleet:
+        fleet.spore("desk", "config", "set", "sync_routing.allowed_paths", paths)
+        fleet.spore("desk", "config", "unset", "sync_routing.allowed_paths")
+        fleet.spore("desk", "config", "set", "hosts.unknown", "{}")
+        refused = fleet.spore("desk", "config", "set", "sync_routing.allowed_paths", paths, check=False)
+        assert "upgrade unknown" in refused.stderr

@@ -83,9 +83,10 @@ class Store:
         return open_bucket(read_location(url), control, self.env)
 
     def contents(self, url: str) -> dict[str, bytes]:
-        """Return the objects under a prefix, by relative key. A pruning node's markers vanish at any moment."""
+        """Return the objects under a prefix, by relative key. Markers of work in progress vanish at any moment."""
         location = read_location(url)
-        keys = [key for key in self._keys(location.bucket, location.folder) if "/deleting/" not in key]
+        listed = self._keys(location.bucket, location.folder)
+        keys = [key for key in listed if "/deleting/" not in key and ".spore/unfinished/" not in key]
         return {key.removeprefix(location.folder): self._read(location.bucket, key) for key in keys}
 
     def write(self, url: str, content: bytes) -> None:

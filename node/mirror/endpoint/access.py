@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from typing import NamedTuple
 
 from node.mirror.endpoint.channel import EndpointError
@@ -64,6 +65,16 @@ class Access(NamedTuple):
         if self.who and any(map(is_ours, below.split("/"))):
             raise EndpointError(f"{real} is reserved for spore")
         return real
+
+    def room_bytes(self, folder: int | str) -> int:
+        """Return how much a download may add to a directory's disk. It is negative if a limit is exceeded."""
+        disk = os.statvfs(folder)
+        if not disk.f_blocks:  # the file system does not report its size
+            return sys.maxsize
+        free = disk.f_bavail * disk.f_frsize
+        used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        percent = self.cap_percent if os.stat(folder).st_dev == self.capped_device else 100
+        return min(free - self.free_bytes_min, int((used + free) * percent / 100) - used)
 
     def folders_to(self, path: str) -> list[str]:
         """Return the path and its ancestors, up to but excluding the configured directory that grants access to it."""

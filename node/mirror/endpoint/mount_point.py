@@ -16,9 +16,10 @@ from node.mirror.endpoint.destination import Destination, owner_of
 from node.mirror.endpoint.disk import is_settled
 from node.mirror.endpoint.folder import ancestors
 from node.mirror.endpoint.index import Row, SyncIndex, read_index
+from node.mirror.endpoint.moves import short_hash
 from node.mirror.endpoint.receiver import Receiver
 from node.mirror.endpoint.sender import Sender, SyncOptions
-from node.mirror.endpoint.state import existing_states
+from node.mirror.endpoint.state import existing_states, identity_of
 from node.mirror.endpoint.tree import FILE, LINK, Entry, Tree
 
 WHO = "mount"  # takes the place of a login in the owner, so that any machine can continue the mount
@@ -95,6 +96,8 @@ class MountPoint:
             "left": self.tree.left.copy(),
             "links": [name for name, entry in self.tree.entries.items() if entry.kind == LINK],
             "count": len(files),
+            "room": max(0, self.access.room_bytes(self.path)),
+            "writer": short_hash(f"{os.uname().nodename} {self.owner} {identity_of(self.path)}"),
         }
 
     def _described(self, name: str, status: os.stat_result, has_log: bool) -> MountedFile:
