@@ -32,6 +32,8 @@ class Direction(ABC):
 
     view = ""  # identifies the local data; nodes with the same value share the work
     may_replace = True
+    staging = ""  # see `State.staging`
+    assembles_beside = False  # a node of an older release or another user would not find the parts in `staging`
 
     def __init__(self, order: TransferJob, bucket: Bucket) -> None:
         self.order, self.bucket = order, bucket
@@ -141,6 +143,7 @@ class ToFolder(Direction):
                 os.makedirs(self._root, exist_ok=True)
                 destination = self._root if problem_of(self._name) else os.path.join(self._root, self._name)
                 self._state = DownloadState(destination, self._root, access)
+                self.staging = os.path.relpath(self._state.staging, self._root)
         except OSError as error:
             raise TransferError(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
         self.view = upload_dir.view_of(self._root)
@@ -201,7 +204,7 @@ class ToFolder(Direction):
             if self.order.dry:
                 return None
             raise
-        return Download(self.bucket, entry.info, target, self.order.overwrite)
+        return Download(self.bucket, entry.info, target, self.order.overwrite, self.assembles_beside)
 
     def settle(self) -> None:
         if not self.order.dry:

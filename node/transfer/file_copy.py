@@ -148,11 +148,12 @@ class Download:
 
     one_completes = False
 
-    def __init__(self, bucket: Bucket, info: Info, target: DownloadPath, overwrite: bool) -> None:
+    def __init__(self, bucket: Bucket, info: Info, target: DownloadPath, overwrite: bool, beside: bool) -> None:
         self._bucket, self._info, self._target, self._overwrite = bucket, info, target, overwrite
         self.size, self.replaces, self.kept = info.size, False, ""
         self.ranges = ranges(info.size)
         self._beside = self._partial = PARTIAL + _short(os.fsencode(target.name))
+        self._locate = str if beside else target.staged
         self._label = _short(f"{info.size} {info.etag}".encode())
         self._folder, self._id = -1, ""
         self._noted: set[str] = set()
@@ -189,7 +190,7 @@ class Download:
     def find(self) -> bool:
         self._leave()
         is_beside = os.access(self._beside, os.F_OK, dir_fd=self._target.folder)  # an older release may have begun it
-        self._partial = self._beside if is_beside else self._target.staged(self._beside)
+        self._partial = self._beside if is_beside else self._locate(self._beside)
         try:
             self._folder = os.open(self._partial, LISTING, dir_fd=self._target.folder)
         except FileNotFoundError:
@@ -204,8 +205,8 @@ class Download:
 
     def begin(self) -> None:
         self._drop()  # discard the parts of an earlier object
-        self._partial = self._target.staged(self._beside)
         self._target.require_space(self.size)
+        self._partial = self._locate(self._beside)
         with suppress(FileExistsError):
             os.mkdir(self._partial, dir_fd=self._target.folder)
         self.find()

@@ -111,6 +111,7 @@ class State:
     run: str = ""
     phase: str = JOINED
     view: str = ""  # identifies the directory; nodes with the same view share the work
+    staging: str = ""  # where it assembles large downloads, relative to the directory; "" is beside each file
     team: list[str] = field(default_factory=list)  # the worker group that this node partitions among
     by_name: bool = False  # files are assigned by name hash, because the workers' listings differed
     listing: str = ""  # a hash of all names and sizes, set when the listing is complete

@@ -51,6 +51,7 @@ class Worker:
         try:
             with prepared(self._status.order, self._node, location, access, self._rpc) as direction:
                 self.state.view = direction.view
+                self.state.staging = direction.staging
                 self._publish()
                 until = time.monotonic() + ANSWER_SECONDS
                 self._wait(lambda: self._node in self._status.states and not self._status.silent(), until)
@@ -68,6 +69,8 @@ class Worker:
         if not self._agree():
             return False
         direction.may_replace = order.overwrite or self._status.is_one_folder() or direction.order.url != order.url
+        others = (self._status.states[node] for node in state.team if node != self._node)
+        direction.assembles_beside = any(other.staging != state.staging for other in others)
         partition = Partition(state.team, dict(zip(order.nodes, order.rates, strict=False)), state.by_name)
         work = TransferPass(direction, partition, self._node, state, self._may_begin)
         try:

@@ -38,6 +38,9 @@ def test_a_half_upgraded_fleet_transfers_and_mirrors(tmp_path: Path) -> None:
             assert store.gate.uploaded_bytes(url) < 129 * MIB
             transfer(url, data / "down", "--match", "..")
             assert contents_of(data / "down") == small
+            report = transfer(url, data / "large", "--match", "^.$")
+            assert small | contents_of(data / "large") == files
+            assert [row["total_bytes_transferred"] // MIB for row in report["benchmark_results"]] == [64, 64]
 
             def spore(node: str, *words: object) -> None:
                 arguments = (*map(str, words), "--json")
