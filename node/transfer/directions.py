@@ -64,6 +64,9 @@ class Direction(ABC):
     def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
         """Make the copied files durable."""
 
+    def close(self) -> None:  # noqa: B027 - only downloads have anything to do
+        """Delete the directories that only the running transfer needed."""
+
 
 class FromFolder(Direction):
     def __init__(self, order: TransferJob, bucket: Bucket, access: Access) -> None:
@@ -214,6 +217,10 @@ class ToFolder(Direction):
                 flush_drive(descriptor)
             finally:
                 os.close(descriptor)
+
+    def close(self) -> None:
+        if self._state:
+            self._state.close()
 
 
 def direction_of(order: TransferJob, node: str, bucket: Bucket, access: Access, rpc: AgentRpc | None) -> Direction:

@@ -11,6 +11,7 @@ import stat
 import time
 import zlib
 from contextlib import suppress
+from functools import partial
 
 from node.mirror.endpoint.access import WRITE, Access, is_ours
 from node.mirror.endpoint.attributes import copy_defaults, defaults_of
@@ -20,7 +21,7 @@ from node.mirror.endpoint.folder import LISTING, READING, Folder, descend
 from node.mirror.endpoint.moves import REPLACED, is_same_mount, keep, move, remove, short_hash, time_label
 from node.mirror.endpoint.spellings import Spellings
 from node.mirror.endpoint.sqlite_files import SQLITE_LOGS, database_of
-from node.mirror.endpoint.state import lock, make_state, migrate_into
+from node.mirror.endpoint.state import lock, make_state, migrate_into, remove_unused
 from node.objectstore.values import Info
 from node.transfer.jobs import TransferError
 from node.transfer.upload_dir import PARTIAL, belongs_to_database_in_use, is_database_in_use
@@ -55,18 +56,27 @@ class DownloadState:
     """The state directory of a destination, which is a directory or a single file. Raises OSError."""
 
     def __init__(self, destination: str, root: str, access: Access) -> None:
-        self.path = make_state(destination, access)
+        self.make = partial(make_state, destination, access)
+        self.path = self.make()
         with suppress(OSError):  # it may be another user's mirror
             migrate_into(self.path, destination, access)
         self.label = REPLACED + time_label()
         self.staging = f"{self.path}/{DOWNLOADS}"
-        self.spellings = Spellings(self.path if is_same_mount(self.path, root) else root)
+        self._is_on_volume = is_same_mount(self.path, root)
+        self.spellings = Spellings(self.path if self._is_on_volume else root)
         with Folder(descend(None, self.staging, make=True)) as staging:
             copy_defaults(root, staging.descriptor)
             for name in os.listdir(staging.descriptor):
                 status = staging.status(name)
                 if status and time.time() - status.st_ctime > UNFINISHED_SECONDS_MAX:
                     remove(staging.descriptor, name)
+
+    def close(self) -> None:
+        """Delete the state unless it holds files. That of a mount point stays, to keep state roots out of the copy."""
+        if self._is_on_volume:
+            with suppress(OSError):
+                os.rmdir(self.staging)
+                remove_unused(self.path)
 
 
 class DownloadPath:
@@ -108,8 +118,9 @@ class DownloadPath:
         """Return the path for a temporary entry: in the state directory if possible, or else relative to `folder`."""
         assert self._state is not None
         staging = self._state.staging
-        if is_same_mount(staging, os.path.dirname(self.path)) and defaults_of(staging) == defaults_of(self.folder):
-            return f"{staging}/{short_hash(self._relative)}{name}"
+        with suppress(FileNotFoundError):  # another download has ended and deleted it
+            if is_same_mount(staging, os.path.dirname(self.path)) and defaults_of(staging) == defaults_of(self.folder):
+                return f"{staging}/{short_hash(self._relative)}{name}"
         return name
 
     def temp_file(self) -> tuple[int, str]:
@@ -179,9 +190,10 @@ class DownloadPath:
     def _keep_replaced(self) -> str:
         assert self._state is not None
         kept = f"{self._state.label}/{self._relative}"
-        with Folder(descend(None, self._state.path)) as state:
+        path = self._state.path if os.path.isdir(self._state.path) else self._state.make()
+        with Folder(descend(None, path)) as state:
             beside = keep(self.folder, self.name, state.descriptor, kept, linked=True)
-        return f"{os.path.dirname(self.path)}/{beside}" if beside else f"{self._state.path}/{kept}"
+        return f"{os.path.dirname(self.path)}/{beside}" if beside else f"{path}/{kept}"
 
 
 def _unused() -> str:

@@ -38,7 +38,7 @@ def prepared(
             control.download_pace = paces[0]
         bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))
         stack.callback(control.abort)
-        yield direction_of(order, node, bucket, access, rpc)
+        yield stack.enter_context(closing(direction_of(order, node, bucket, access, rpc)))
 
 
 def _through_all(paces: list[Callable[[int], int]], size: int) -> int:

@@ -78,6 +78,15 @@ def migrate_into(state: str, path: str, access: Access) -> None:
         _vacate(f"{path}/{root_name()}", access)
 
 
+def remove_unused(state: str) -> None:
+    """Delete a state directory that holds nothing, and then its state root if that is empty. Raises OSError."""
+    while state and set(names := os.listdir(state)) <= {".gitignore", DESTINATION}:
+        for name in names:
+            os.unlink(f"{state}/{name}")
+        os.rmdir(state)
+        state = "" if state.endswith(STATE) else os.path.dirname(state)
+
+
 def identity_of(folder: str) -> str:
     """Identify a directory. The inode alone would not, because a recreated directory often gets the same one."""
     return f"{os.stat(folder).st_ino}-{birth_of(folder)}"

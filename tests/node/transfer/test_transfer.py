@@ -27,6 +27,7 @@ from node.transfer.partition import Entry
 from tests.support.agents import GENEROUS_SECONDS, one_sentence
 from tests.support.buckets import Store, azure_store, s3_store
 from tests.support.gates import Asked, Reply, error
+from tests.support.loop_disks import small_disk
 from tests.support.mirrors import state_of
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
@@ -404,3 +405,22 @@ def test_a_download_removes_the_temp_file_of_a_killed_one(tmp_path: Path, monkey
             file.write(b"one")
             target.publish(descriptor, target.folder, name, Info("a", 3, "etag"), overwrite=False)
     assert (contents_of(tmp_path), os.listdir(state.staging)) == ({"a": b"one"}, [])
+
+
+@pytest.mark.root
+def test_a_download_adds_no_directory_to_the_top_of_its_volume(store: Store, url: str, tmp_path: Path) -> None:
+    store.write(f"{url}/a", b"one")
+    with small_disk(tmp_path / "classes", 128) as volume:
+        moved(store, url, volume / "cat")
+        assert os.listdir(volume) == ["cat"]
+
+
+def test_a_download_outlasts_another_one_to_its_directory(store: Store, url: str, tmp_path: Path) -> None:
+    store.write(f"{url}/b", b"two")
+    state = DownloadState(str(fill(tmp_path, {"a": b"my own"})), str(tmp_path), login_access())
+    moved(store, url, tmp_path)
+    with closing(DownloadPath(str(tmp_path), "a", login_access(), state)) as target:
+        descriptor, name = target.temp_file()
+        with open(descriptor, "wb"):
+            kept = target.publish(descriptor, target.folder, name, Info("a", 0, "etag"), overwrite=False)
+    assert (contents_of(tmp_path), Path(kept).read_bytes()) == ({"a": b"", "b": b"two"}, b"my own")
