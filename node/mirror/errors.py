@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError, reason
-from node.mirror.endpoint.commit import APPENDED_THERE, DATABASE_IN_USE, OPEN_THERE
+from node.mirror.endpoint.commit import DATABASE_IN_USE, OPEN_THERE
 from node.mirror.endpoint.fetched import FETCHED
-from node.mirror.endpoint.receiver import KEPT_THERE
+from node.mirror.endpoint.receiver import APPENDED_THERE, KEPT_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
 from node.mirror.endpoint.spellings import SAME_NAME
 from node.mirror.endpoint.staging import DAMAGED

@@ -162,8 +162,8 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
         "replaces a log with its own beginning",
-        "node/mirror/endpoint/commit.py",
-        "raise OSError(APPENDED_THERE)",
+        "node/mirror/endpoint/receiver.py",
+        "self._conflicts.add(path)",
         "pass",
         "-x tests/node/mirror/test_mirror_state.py",
     ),

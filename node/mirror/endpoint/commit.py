@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import os
 import stat
-import time
 from bisect import bisect_left
 from contextlib import suppress
 from typing import Callable
@@ -30,8 +29,6 @@ from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
 FOUND, CONFLICTING, PREVIOUS = "found-", "conflict-", "previous"  # subdirectories of the state directory
 DATABASE_IN_USE = "the database of this name is in use at the destination"
 OPEN_THERE = "a program has it open for writing at the destination; it is not replaced until that program closes it"
-APPENDED_THERE = "a program has appended to it at the destination; --exclude it, or remove it there to replace it"
-APPENDING_SECONDS_MAX = 600  # a job that reopens its log for each line counts as writing it for this long
 
 
 class Commit:
@@ -62,7 +59,7 @@ class Commit:
             step(path)
         except OSError as error:
             why = reason(error)
-            self._outcome.left[path] = why if why in (OPEN_THERE, APPENDED_THERE) else f"it cannot be written: {why}"
+            self._outcome.left[path] = why if why == OPEN_THERE else f"it cannot be written: {why}"
 
     def _put(self, path: str) -> None:
         staged = self._staging.ready[path]
@@ -115,23 +112,8 @@ class Commit:
             if coming == A_FOLDER:
                 self._remove(path, status)
             return CHANGED
-        elif self._place.options.mirror and self._was_appended_to(path, status):
-            raise OSError(APPENDED_THERE)
         self._keep(path, CONFLICTING + self._time, linked=A_FOLDER not in (there, coming))
         return CONFLICT
-
-    def _was_appended_to(self, path: str, status: os.stat_result) -> bool:
-        """Return whether the incoming file is only an earlier state of a log that grows here.
-
-        A copy that `scp` made has a later time than the log, so a recent write to a job's own file counts too.
-        """
-        staged, row = self._staging.ready[path], self._place.own_row(path)
-        is_newer = status.st_mtime_ns > staged.entry.mtime_ns
-        is_active = (row is None or row.found) and time.time() - status.st_mtime < APPENDING_SECONDS_MAX
-        if stat.S_ISREG(status.st_mode) and (is_newer or is_active):
-            with suppress(PermissionError), open(self._folder.open(path), "rb", buffering=0) as file:
-                return digest_of(file.fileno(), staged.entry.size) == staged.digest
-        return False
 
     def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
         """Return whether a file may be replaced: it is unchanged since it was synced, and not open for writing."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Callable
 
 from node.mirror.endpoint.channel import Channel, EndpointError, Head, reason
 from node.mirror.endpoint.commit import DATABASE_IN_USE, OPEN_THERE, Commit
 from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Destination
-from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
+from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, digest_of, is_settled
 from node.mirror.endpoint.generations import clone_and_swap
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
@@ -22,6 +23,8 @@ SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop mu
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
 REPLACED_THERE = "it was replaced at the destination only; remove it there to get it again, or --exclude it"
 BELOW_REPLACED = "a directory above it was replaced at the destination"
+APPENDED_THERE = "a program has appended to it at the destination; --exclude it, or remove it there to replace it"
+APPENDING_SECONDS_MAX = 600  # a job that reopens its log for each line counts as writing it for this long
 KEPT_THERE = (CHANGED_THERE, REPLACED_THERE, BELOW_REPLACED)
 MOVING = "the file was renamed at the source; the old path is kept until the new one has arrived"
 
@@ -99,6 +102,7 @@ class Batch:
             area = self._staging.areas.of("")
             self._spellings = Spellings(area.path, area.prefix)
         self._offered: set[str] = set()
+        self._conflicts: set[str] = set()  # files that a mirror would replace although they were changed here
         self._absent: set[str] = set() if place.exists else {""}  # missing directories, whose contents need no stat
         self._replaced: set[str] = set()  # directories that are now something else here, and those below them
         self._sparse: dict[str, int] = {}  # see `Tree.sparse`
@@ -164,6 +168,8 @@ class Batch:
                 self._rows[path] = Row(place.writer, there, *entry[2:], place.stamp(status))
             return None
         self._require_unused(path, entry, status)
+        if place.options.mirror and not ours and stat.S_ISREG(status.st_mode):
+            self._conflicts.add(path)
         return self._expect(path, entry, CHANGED if ours else CONFLICT, (path, status, there))
 
     def _require_unused(self, path: str, entry: Entry, status: os.stat_result) -> None:
@@ -226,9 +232,12 @@ class Batch:
         at = 0
         for path, fields, digest, how in files:
             entry = Entry._make((FILE, *fields[1:5]))
+            at += entry.size * (how == INLINE)
             try:
-                if how == INLINE:
-                    at += entry.size
+                if path in self._conflicts and self._was_appended_to(path, entry, digest):
+                    self._outcome.left[path] = APPENDED_THERE
+                    self._staging.drop_partial(path)
+                elif how == INLINE:
                     self._make_space(path, entry.size)
                     self._staging.add_small(path, entry, digest, body[at - entry.size : at])
                 elif how == SAME:
@@ -239,6 +248,20 @@ class Batch:
                 self._fail(path, error)
             self._end_assembly()
             self.done_bytes += entry.size * (how in (INLINE, SAME))
+
+    def _was_appended_to(self, path: str, entry: Entry, digest: str) -> bool:
+        """Return whether the incoming file is only an earlier state of a log that grows here.
+
+        A copy that `scp` made has a later time than the log, so a recent write to a job's own file counts too.
+        """
+        row = self._place.own_row(path)
+        with suppress(OSError), open(self._place.folder.open(path), "rb", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            is_newer = status.st_mtime_ns > entry.mtime_ns
+            is_active = (row is None or row.found) and time.time() - status.st_mtime < APPENDING_SECONDS_MAX
+            if status.st_size > entry.size and (is_newer or is_active):
+                return digest_of(file.fileno(), entry.size) == digest
+        return False
 
     def _make_space(self, path: str, size: int) -> None:
         taken, like, stamp = self._wanted[path]

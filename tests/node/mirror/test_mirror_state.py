@@ -15,10 +15,10 @@ import pytest
 from node.mirror import destination
 from node.mirror.endpoint.access import STATE, WRITE, Access, login_access
 from node.mirror.endpoint.channel import ChannelBrokenError, EndpointError
-from node.mirror.endpoint.commit import APPENDED_THERE, OPEN_THERE
+from node.mirror.endpoint.commit import OPEN_THERE
 from node.mirror.endpoint.destination import Destination
 from node.mirror.endpoint.fetched import FETCHED
-from node.mirror.endpoint.receiver import Receiver
+from node.mirror.endpoint.receiver import APPENDED_THERE, Receiver
 from node.mirror.endpoint.state import beside
 from node.mirror.outputs import outputs
 from node.workflows.mirror_output import remarks
@@ -236,6 +236,15 @@ def test_an_earlier_state_of_a_log_does_not_replace_it(here: Path, there: Path, 
     os.utime(write(here, {"log": b"1\n"}) / "log", (copied_at, copied_at))
     assert mirrored(here, write(there, {"log": b"1\n2\n"})).outcome.left == {"log": APPENDED_THERE}
     assert read(there)["log"] == b"1\n2\n"
+
+
+def test_a_skipped_log_neither_causes_a_swap_nor_prevents_one(here: Path, there: Path) -> None:
+    write(here, {"log": LARGE})
+    before = write(there, {"log": LARGE + b"more"}).stat()
+    assert mirrored(here, there, whole=True).outcome.left == {"log": APPENDED_THERE}
+    assert os.path.samestat(before, there.stat())
+    mirrored(write(here, {"a": b"one more"}), there, whole=True)
+    assert read(there) == read(here) | {"log": LARGE + b"more"}
 
 
 @pytest.mark.parametrize(("path", "into"), [("out", ""), ("out/last.pt", "out")])
