@@ -146,6 +146,8 @@ def test_an_outbound_only_node_can_be_mirrored_to_and_fetched_from(fleet: LocalF
         assert read(source.parent / asker / "my proj") == read(source)
     again = json.loads(fleet.spore("gpu-2", "fetch", "desk:my proj", str(source.parent / "gpu-2"), "--json").stdout)
     assert again["destinations"][0]["bytes"] < 3_000
+    fleet.spore("gpu-2", "fetch", "desk:my proj/", str(source.parent / "some"), "--exclude", "lar*")
+    assert read(source.parent / "some").keys() == read(source).keys() - {"large"}
 
 
 def test_mirrors_leave_connections_free_for_artifacts(fleet: LocalFleet) -> None:
