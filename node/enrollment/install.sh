@@ -43,6 +43,7 @@ _default_data() (
         # shellcheck disable=SC3067 # dash, bash and busybox have -O
         [ -O "$data" ] && [ ! -L "$data" ] && break
     done
+    while [ -L "$data/successor" ]; do data=$data/$(readlink "$data/successor"); done
     printf %s "$data"
 )
 

@@ -20,6 +20,7 @@ SUBSTITUTE_PARENTS = ("/var/tmp", "/tmp")  # noqa: S108 - not $TMPDIR, which dif
 SOCKET_NAME = "agent.sock"
 THROWAWAY_MARK = ".spore-throwaway"  # beside the data directories of a demo or a rehearsal; `spore safe` skips them
 SECOND_NODES = "clusters"  # has the data directories of the nodes for tokens that this one cannot use
+SUCCESSOR = "successor"  # a symlink from an abandoned node's data directory to the second node that replaces it
 LAPTOP_MARK = "laptop"  # if this file is next to the socket, the node holds no replicas and only dials out
 ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes, including the final NUL
 LINE_BYTES_MAX = 64 << 10  # for a request or a header; a name has at most 1 KiB, a `status` row a few KiB
@@ -29,8 +30,18 @@ CLUSTER_RISKS_MAX = 10_000  # rows of `risk --cluster`; nobody reads more
 
 
 def default_folder() -> Path:
-    """Return `~/.spore`, unless a command has found it unusable on this machine and has created a substitute."""
-    return next(filter(is_own_folder, substitute_folders()), Path.home() / ".spore")
+    """Return the data directory that commands use if the user names none."""
+    return default_folders()[-1]
+
+
+def default_folders() -> list[Path]:
+    """Return `~/.spore` or its substitute, followed by the successors that `spore leave --abandon` has chosen."""
+    folders = [next(filter(is_own_folder, substitute_folders()), Path.home() / ".spore")]
+    with suppress(OSError):  # the last directory has no link
+        while True:
+            successor = (folders[-1] / SUCCESSOR).readlink()
+            folders.append(folders[-1] / SECOND_NODES / successor.name)
+    return folders
 
 
 def substitute_folders() -> list[Path]:

@@ -163,7 +163,7 @@ def _needs_rejoin(directory: Path, identity: Identity, token: Token) -> bool:
     """Whether a token may give a node of its cluster something new: a scope, a role, or an issuer's address."""
     if identity.issuer:
         return False
-    return bool(identity.facts.scope) or _changes_role(directory, token) or not _is_connected(directory)
+    return bool(identity.facts.scope) or _changes_role(directory, token) or not is_connected(directory)
 
 
 def _changes_role(directory: Path, token: Token) -> bool:
@@ -178,7 +178,7 @@ def _has_rights(identity: Identity, token: Token) -> bool:
     return scope.token_id == token.token_id if scope else identity.cluster == token.cluster
 
 
-def _is_connected(directory: Path) -> bool:
+def is_connected(directory: Path) -> bool:
     with suppress(CommandError, TimeoutError), Client(directory, ANSWER_SECONDS) as client:
         status = client.ask("status")
         return status["members"]["alive"] > 1 and not status.get("shut_out")

@@ -6,6 +6,7 @@ have an issuer remove the node, and only then delete its keys. No artifact or us
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from pathlib import Path
 from node.config import ConfigError
 from node.config.errors import StartupError
 from node.config.tunnel_routes import stored_tunnel, tunnel_routes
+from node.ipc.address import SECOND_NODES, SOCKET_NAME, SUCCESSOR
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.pki.identity import Identity, IdentityError
@@ -25,6 +27,7 @@ from node.pki.tls import IdentityContexts
 from node.workflows import systemctl, systemd
 from node.workflows.background import PEERS_SECONDS, ensure_agent
 from node.workflows.errors import row_code, usage_errors
+from node.workflows.joining import is_connected
 from node.workflows.lifecycle import stop_agent
 from node.workflows.offline import lock_directory
 from node.workflows.safety import request_verdict
@@ -65,6 +68,30 @@ def leave_cluster(directory: Path, drain: Callable[[], object], deadline: float,
             _have_removed(identity, issuers)
         shutil.rmtree(identity.folder)
     return identity.node
+
+
+def abandon_node(directory: Path) -> Path:
+    """Give up a node whose cluster is lost, and return the second node that replaces it. Raises CommandError.
+
+    Nothing is deleted. Without its `identity/` the directory is no longer a node, so `spore safe` does not ask it.
+    """
+    certificates = sorted(directory.glob(f"{SECOND_NODES}/*/identity/node.pem"), key=os.path.getmtime)
+    if not certificates:
+        raise CommandError(f"no node replaces the one at {directory}; join the new cluster first", EXIT_USAGE)
+    if is_connected(directory):
+        raise CommandError(f"the node at {directory} still reaches its cluster; use `spore leave`", EXIT_USAGE)
+    successor = certificates[-1].parent.parent
+    unit = _removable_unit(directory)
+    stop_agent(directory, now=True)
+    if unit:
+        systemd.remove(unit)
+    with usage_errors(writing=directory), lock_directory(directory, "something has started it again"):
+        with suppress(FileNotFoundError):  # an interrupted command has renamed it
+            (directory / "identity").rename(directory / "identity.abandoned")
+        (directory / SOCKET_NAME).unlink(missing_ok=True)
+        (directory / SUCCESSOR).unlink(missing_ok=True)
+        (directory / SUCCESSOR).symlink_to(successor.relative_to(directory))
+    return successor
 
 
 def _removable_unit(directory: Path) -> Unit | None:

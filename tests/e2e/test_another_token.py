@@ -152,6 +152,31 @@ def test_another_cluster_gets_a_second_node(home: LocalFleet, gpu: Machine) -> N
     assert "also-unsent" in gpu.said()
 
 
+def test_the_second_node_becomes_the_default_when_the_first_is_abandoned(home: LocalFleet, gpu: Machine) -> None:
+    gpu.env.pop("SPORE_DIR", None)
+    gpu.env["HOME"] = str(gpu.disk)
+    gpu.data = gpu.disk / ".spore"
+    gpu.join(token(home, "a-*"), "gpu")
+    with running(HOME) as other:
+        word = token(other, "b-*")
+        assert paste(gpu, word, "b-1").wait() == 0, gpu.said()
+        assert gpu.spore("leave", "--abandon") == 2, "its cluster is alive"
+        home.kill("home")
+        gpu.spore("stop", "--now")
+        (gpu.data / "files/unsent").write_text("only here")
+        assert gpu.spore("safe") != 0
+
+        assert gpu.spore("leave", "--abandon") == 0, gpu.said()
+        assert gpu.spore("leave", "--abandon") == 2, "nothing replaces the new node"
+        assert gpu.spore("logs", "b-1") == 0, gpu.said()
+        assert paste(gpu, word, "b-2").wait() == 0, gpu.said()
+        assert gpu.spore("safe") == 0, gpu.said()
+        assert (gpu.data / "files/unsent").exists()
+
+        (gpu.data / "identity.abandoned").rename(gpu.data / "identity")
+        assert gpu.spore("safe") != 0, "the nodes in the former default directory are still asked"
+
+
 def test_an_expired_certificate_does_not_claim_a_name_that_another_node_has(home: LocalFleet, gpu: Machine) -> None:
     assert gpu.spore("join", token(home, "a-*"), "--node", "gpu") == 0
     expire(home, gpu)

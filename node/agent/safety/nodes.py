@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from node.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folder
+from node.ipc.address import SECOND_NODES, THROWAWAY_MARK, default_folders
 from node.mirror.endpoint.user_lists import NODES, add_to_list, listed
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # the default of the Ansible role, and of spore-spot.sh for root
@@ -39,7 +39,7 @@ def outermost(directory: Path) -> Path:
 
 def _users_default() -> list[Path]:
     with suppress(RuntimeError):  # the user has no home directory
-        return [default_folder().resolve()]
+        return [folder.resolve() for folder in default_folders()]
     return []
 
 

@@ -16,16 +16,26 @@ from protocol.errors import Code
 @copies_option
 @click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="Give up after S (default: 1h).")
 @click.option("--ignore", metavar="PATTERN", multiple=True, help="Leave despite matching unprotected files.")
-def leave(folder: Path | None, copies: int | None, deadline: float, ignore: tuple[str, ...], directory: Path) -> None:
+@click.option("--abandon", is_flag=True, help="Give up a node whose cluster is lost, without moving its data.")
+def leave(
+    folder: Path | None, copies: int | None, deadline: float, ignore: tuple[str, ...], abandon: bool, directory: Path
+) -> None:
     """Take this node out of the cluster permanently.
 
     Moves its data to other nodes, checks that nothing would be lost, stops the agent, removes its systemd unit, has an
     issuer remove the node, and deletes the node's keys. Your files stay where they are. If data would be lost, the node
     remains a member.
+
+    --abandon is for a machine that has since joined another cluster. It stops the old node and deletes nothing, but
+    `spore safe` no longer checks that node's data. If the old node was the default one, the new node takes its place.
     """
-    from node.workflows.leaving import leave_cluster
+    from node.workflows.leaving import abandon_node, leave_cluster
 
     place = folder or directory
+    if abandon:
+        successor = abandon_node(place)
+        print(f"the node at {place} is abandoned, and `spore safe` no longer checks it; {successor} replaces it")
+        return
 
     def drain() -> None:
         if not (facts := request_drain(place, copies, deadline))["safe"]:
