@@ -43,7 +43,7 @@ _default_data() (
         # shellcheck disable=SC3067 # dash, bash and busybox have -O
         [ -O "$data" ] && [ ! -L "$data" ] && break
     done
-    while [ -L "$data/successor" ]; do data=$data/$(readlink "$data/successor"); done
+    while [ -L "$data/successor" ] && cd -P "$data/successor"; do data=$PWD; done
     printf %s "$data"
 )
 
