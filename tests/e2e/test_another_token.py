@@ -173,7 +173,8 @@ def test_the_second_node_becomes_the_default_when_the_first_is_abandoned(home: L
         assert gpu.spore("safe") == 0, gpu.said()
         assert (gpu.data / "files/unsent").exists()
 
-        (gpu.data / "identity.abandoned").rename(gpu.data / "identity")
+        (gpu.data / "clusters/third").mkdir()
+        (gpu.data / "identity.abandoned").rename(gpu.data / "clusters/third/identity")
         assert gpu.spore("safe") != 0, "the nodes in the former default directory are still asked"
 
 
