@@ -368,8 +368,8 @@ def _print_snapshots(rows: list[dict[str, Any]], as_json: bool) -> None:
         )
         for row in rows
     ]
-    headings = ["id", "time", "node", "files", "size", "checkpoint", "copies", "state", "kept"]
-    print_table(headings, cells, right=["files", "size", "copies"], spare=["files", "node", "copies", "size"])
+    headings = ["id", "time", "node", "files", "size", "checkpoint", "remote", "state", "kept"]
+    print_table(headings, cells, right=["files", "size", "remote"], spare=["files", "node", "remote", "size"])
 
 
 def _state(row: dict[str, Any]) -> str:

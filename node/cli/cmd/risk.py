@@ -127,7 +127,7 @@ def _print_cluster_risk(rows: list[dict[str, Any]], only_copy: str) -> None:
         print(plain(only_copy) or "nothing is at risk: every artifact in the cluster has enough copies")
         return
     cells = [(r["name"], in_bytes(r["size"]), r["origin"], f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
-    print_table(["name", "size", "origin", "copies", "why"], cells, right=["size"], spare=["origin", "size"])
+    print_table(["name", "size", "origin", "remote", "why"], cells, right=["size"], spare=["origin", "size"])
     lost = [row for row in rows if row["lost"]]
     total = {"artifacts": len(lost), "bytes": sum(row["size"] for row in lost)}
     print(f"{amount(total)} with no live copy, {counted(len(rows) - len(lost), 'artifact')} with too few copies")

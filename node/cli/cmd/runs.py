@@ -61,8 +61,8 @@ def _print_runs(rows: list[Row]) -> None:
     if not rows:
         print("there are no runs; start one with `spore run --name NAME --dir DIR -- COMMAND`")
         return
-    columns = ["run", "step", "durable", "age", "size", "copies", "state", "node"]
-    print_table(columns, list(map(_cells, rows)), right=columns[1:6], spare=["node", "size", "copies"])
+    columns = ["run", "step", "durable", "age", "size", "remote", "state", "node"]
+    print_table(columns, list(map(_cells, rows)), right=columns[1:6], spare=["node", "size", "remote"])
     for row in rows:
         for remark in _remarks(row):
             print(plain(f"{row['name']}: {remark}"))

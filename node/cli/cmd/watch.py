@@ -91,8 +91,8 @@ def _print_watches(rows: list[dict[str, Any]], as_json: bool) -> None:
         )
         for r in rows
     ]
-    headings = ["name", "node", "path", "files", "size", "snapshot", "copies", "state"]
-    print_table(headings, cells, right=["files", "size", "copies"], spare=["files", "path"])
+    headings = ["name", "node", "path", "files", "size", "snapshot", "remote", "state"]
+    print_table(headings, cells, right=["files", "size", "remote"], spare=["files", "path"])
 
 
 def _state(row: dict[str, Any]) -> str:
