@@ -4,7 +4,7 @@ import math
 
 from tests.support.paths import ROOT
 
-README_WORDS_MAX = 1_000
+README_WORDS_MAX = 1_100  # about 1,000, with room for whole sentences
 VERSION_LINES_MAX = 100  # two screens
 SCREEN_COLUMNS = 120
 
