@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "deployment.md"
+UPGRADING = PAGE.parents[1] / "reference" / "upgrading.md"
 SECTION = re.compile(r"^## (.+)\n((?:(?!## ).*\n?)*)", re.MULTILINE)
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TYPED = re.compile(r"^(?:\$|([a-z]+)#) (.+)$", re.MULTILINE)
@@ -40,6 +41,6 @@ def hosts_file() -> str:
 
 
 def script(heading: str) -> str:
-    """Return the first `sh` block after a heading."""
-    _, text = PAGE.read_text().split(f"# {heading}\n")
+    """Return the first `sh` block after a heading of the upgrade page."""
+    _, text = UPGRADING.read_text().split(f"# {heading}\n")
     return str(re.findall(r"^```sh\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)[0])

@@ -11,5 +11,5 @@
   ansible.builtin.debug:
     msg: >-
       WARNING: an earlier release of this role replaced the home directory, shell and group of
-      {{ spore_agent_account.damaged_logins | join(', ') }}. See "Repairing a changed account" in the deployment guide.
+      {{ spore_agent_account.damaged_logins | join(', ') }}. See "Repairing a changed account" on the upgrade page.
   when: spore_agent_account.damaged_logins | length > 0
