@@ -8,7 +8,6 @@ import os
 import re
 from array import array
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -31,11 +30,11 @@ from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkp
 from node.ingest.checkpoints.namesakes import Objection, weigh_objection
 from node.ingest.stability import is_database
 from node.watch.checkpoint_globs import matches
-from node.watch.exclusions import OWN_FOLDERS, Scope, included_entries
+from node.watch.exclusions import OWN_FOLDERS, included_below
 from node.watch.paths import name_of, with_parents
 from node.watch.unclosed import UnclosedFiles
 from protocol.names import INCOMPLETE
-from protocol.steps import newest_of, step_of
+from protocol.steps import step_of
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.portable.sqlite_files import SIDECARS
 
@@ -264,17 +263,13 @@ def _stamps(folder: Path, tree: Tree) -> _Stamps:
     return stamps
 
 
-def newest_checkpoint(directory: Path) -> Found | None:
-    """Return the whole checkpoint in a directory that a run continues from."""
-    by_path = {found.path: found for found in checkpoints_in(directory) if found.whole}
-    newest = newest_of({path: found.saved_ns for path, found in by_path.items()})
-    return None if newest is None else by_path[newest]
-
-
 def checkpoints_in(directory: Path, globs: Sequence[str] = ()) -> list[Found]:
     """List the checkpoint directories and files that a watch would protect, in the order of their save times.
 
     Any file that a killed command left unclosed is listed too, as a checkpoint that is not whole.
+
+    A restore must know every torn save, because the command may open any of them. Unlike in the `Inventory` of
+    `spore run`, which offers checkpoints to the command, `globs` therefore do not narrow the search.
     """
     root = os.path.realpath(directory)
     found = _find_checkpoints(root, globs)
@@ -289,18 +284,21 @@ def _find_checkpoints(root: str, globs: Sequence[str]) -> list[Found]:
     unconfirmed one with an optimizer, which is neither offered to the command nor hidden from it.
     """
     found: list[Found] = []
-    stack: list[tuple[str, Scope]] = [("", ())]
-    while stack:
-        folder, outer = stack.pop()
-        with suppress(OSError):
-            if (framework := framework_at(root, folder)) is not None:
-                state = inspect(Path(root, folder), framework, is_selected=matches(globs, folder))
-                may_be_finished = state.is_unconfirmed and state.has_optimizer
-                if not (state.is_results or may_be_finished):
-                    saved_ns = state.saved_ns or state.changed_ns
-                    found.append(Found(folder, step_of(folder), whole=not state.lacks, saved_ns=saved_ns))
-            elif not folder.endswith(NEVER_FINISHED):
-                stack += _list_folder(root, folder, outer, found)
+
+    def enters(folder: str) -> bool:
+        framework = framework_at(root, folder)
+        if framework is None:
+            return not folder.endswith(NEVER_FINISHED)
+        state = inspect(Path(root, folder), framework, is_selected=matches(globs, folder))
+        may_be_finished = state.is_unconfirmed and state.has_optimizer
+        if not (state.is_results or may_be_finished):
+            saved_ns = state.saved_ns or state.changed_ns
+            found.append(Found(folder, step_of(folder), whole=not state.lacks, saved_ns=saved_ns))
+        return False
+
+    for path, entry in included_below(root, _may_have_save, enters):
+        if entry.is_file(follow_symlinks=False) and (save := save_at(Path(root, path), path)):
+            found.append(save)
     return found
 
 
@@ -322,23 +320,9 @@ def _with_unclosed(checkpoints: list[Found], unclosed: UnclosedFiles) -> list[Fo
     return found
 
 
-def _list_folder(root: str, folder: str, outer: Scope, found: list[Found]) -> list[tuple[str, Scope]]:
-    """Add a directory's checkpoint files to `found`, and return its subdirectories.
-
-    `outer` has the ignore rules of its parents. Each subdirectory comes with the rules that it inherits.
-    """
-    subfolders = []
-    for path, entry, scope in included_entries(root, folder, outer, _may_have_save):
-        if entry.is_dir(follow_symlinks=False):
-            subfolders.append((path, scope))
-        elif (save := save_at(Path(root, path), path)) is not None:
-            found.append(save)
-    return subfolders
-
-
 def _may_have_save(path: str, entry: os.DirEntry[str]) -> bool:
-    """Whether an entry is a directory, or a regular file that is named like a save."""
-    return entry.is_dir(follow_symlinks=False) or (may_be_save(path) and entry.is_file(follow_symlinks=False))
+    """Whether an entry is a directory, or is named like a save."""
+    return entry.is_dir(follow_symlinks=False) or may_be_save(path)
 
 
 def save_at(full: Path, path: str) -> Found | None:

@@ -105,13 +105,23 @@ def included_entries(
         os.close(fd)
 
 
-def included_below(root: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield all that a snapshot would contain, each directory before its contents. Unreadable ones count as empty."""
+def included_below(
+    root: str,
+    matters: Callable[[str, os.DirEntry[str]], bool] = lambda path, entry: True,
+    enters: Callable[[str], bool] = lambda folder: True,
+) -> Iterator[tuple[str, os.DirEntry[str]]]:
+    """Yield all that a snapshot would contain, each directory before its contents. Unreadable ones count as empty.
+
+    An entry for which `matters` is false is skipped without the cost of the ignore rules. `enters` is called once for
+    each directory, also for the top one, and says whether to list it. It may raise OSError.
+    """
     stack: list[tuple[str, Scope]] = [("", ())]
     while stack:
         folder, outer = stack.pop()
         with suppress(OSError):
-            for path, entry, scope in included_entries(root, folder, outer, lambda path, entry: True):
+            if not enters(folder):
+                continue
+            for path, entry, scope in included_entries(root, folder, outer, matters):
                 yield path, entry
                 if entry.is_dir(follow_symlinks=False):
                     stack.append((path, scope))

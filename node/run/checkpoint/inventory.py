@@ -23,7 +23,7 @@ from node.run.checkpoint.contents import Contents, contents_of
 from node.watch.attempts import files_in
 from node.watch.checkpoint_globs import matches
 from node.watch.checkpoints import NEVER_FINISHED, SELECTED, framework_at, inspect, is_cut_off, mark_of, save_at
-from node.watch.exclusions import Scope, included_entries
+from node.watch.exclusions import included_below
 from node.watch.read_probe import state_among
 from node.watch.unclosed import UnclosedFiles
 from protocol.errors import SporeError
@@ -159,16 +159,6 @@ class Inventory:
         scan.checkpoints = [each for each in scan.checkpoints if not unclosed[each.root].tearing(each.path)]
         return scan
 
-    def _scan_root(self, root: Path, scan: Scan) -> None:
-        """Add one tree to a scan. A subdirectory that cannot be read is skipped, as the command may be changing it."""
-        stack: list[tuple[str, Scope]] = [("", ())]
-        while stack:
-            folder, outer_scope = stack.pop()
-            with suppress(OSError, SporeError):
-                may_contain_checkpoints = self._add_if_checkpoint(root, folder, scan)
-                if may_contain_checkpoints:
-                    stack += self._list_directory(root, folder, outer_scope, scan)
-
     def _add_if_checkpoint(self, root: Path, folder: str, scan: Scan) -> bool:
         """Add a directory to the scan if it is a checkpoint, and return whether to look for checkpoints inside it.
 
@@ -191,11 +181,17 @@ class Inventory:
             scan.checkpoints.append(found)
         return False
 
-    def _list_directory(self, root: Path, folder: str, outer: Scope, scan: Scan) -> list[tuple[str, Scope]]:
-        """Add a directory's checkpoint files and symlinks, and return its subdirectories with their ignore rules.
+    def _scan_root(self, root: Path, scan: Scan) -> None:
+        """Add one tree to a scan. A subdirectory that cannot be read is skipped, as the command may be changing it.
 
         Paths that no snapshot would contain are skipped, because another machine could not resume from them.
         """
+
+        def enters(folder: str) -> bool:
+            try:
+                return self._add_if_checkpoint(root, folder, scan)
+            except SporeError:
+                return False
 
         def matters(path: str, entry: os.DirEntry[str]) -> bool:
             # One plain file proves that the directory is not empty. After that, only possible saves are needed.
@@ -204,18 +200,14 @@ class Inventory:
             is_plain = not (entry.is_dir(follow_symlinks=False) or entry.is_symlink())
             return not (is_plain and scan.has_files) or self._is_candidate_file(path)
 
-        subdirectories = []
-        for path, entry, scope in included_entries(str(root), folder, outer, matters):
-            if entry.is_dir(follow_symlinks=False):
-                subdirectories.append((path, scope))
-            elif entry.is_symlink():
+        for path, entry in included_below(str(root), matters, enters):
+            if entry.is_symlink():
                 scan.add_links([root / path])
             elif entry.is_file(follow_symlinks=False):
                 scan.has_files = True
                 found = self._inspect_file(Checkpoint(root, path)) if self._is_candidate_file(path) else None
                 if found is not None and found.whole:
                     scan.checkpoints.append(found)
-        return subdirectories
 
     def _is_candidate_file(self, path: str) -> bool:
         """Whether a file's name makes it worth inspecting: the user's globs decide, or else the usual names."""

@@ -17,12 +17,13 @@ from node.ipc.errors import CommandError
 from node.restore import set_aside_torn
 from node.run.restoring.resume import Resumption, _reason_to_wait
 from node.watch import content
-from node.watch.checkpoints import checkpoints_in, newest_checkpoint
+from node.watch.checkpoints import checkpoints_in
 from node.watch.settings import Settings
 from protocol.errors import Code
 from storage.blobstore.own_links import removing_link
 from storage.snapshots.packs import PACKED_BYTES_MAX
 from tests.support.error_codes import raises_code
+from tests.support.newest_checkpoint import newest_checkpoint
 from tests.support.snapshots import Watched
 from tests.support.trees import contents, safetensors, save_checkpoint, write
 

@@ -14,12 +14,12 @@ import pytest
 
 from node.restore import set_aside_torn
 from node.watch import staging
-from node.watch.checkpoints import newest_checkpoint
 from node.watch.settings import Settings
 from node.watch.unclosed import RECORD, UnclosedFiles, record_unclosed
 from protocol.errors import Code
 from storage.snapshots.entries import ASIDE
 from tests.support.checkpoints import saved
+from tests.support.newest_checkpoint import newest_checkpoint
 from tests.support.snapshots import Watched
 from tests.support.trees import contents, safetensors, save_checkpoint, write
 
