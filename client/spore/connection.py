@@ -1,9 +1,9 @@
-"""Finds the agent's socket, speaks its JSON-lines protocol, and retries calls when the agent restarts."""
+"""Finds the agent's socket, waits for it within a call's deadline, and retries calls when the agent restarts."""
 
 from __future__ import annotations
 
 import fcntl
-import json
+import io
 import math
 import os
 import socket
@@ -17,6 +17,7 @@ from typing import Any, TypeVar, Union
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of, attached, default_folder
 from spore.portable.errors import FileError
+from spore.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
 from spore.values import JsonObject
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh install a node
@@ -27,7 +28,6 @@ RESPAWN_SECONDS = 3.0  # how long a service manager may take to restart the agen
 RESTART_SECONDS = 120.0  # for an agent that is starting or restarting: the final flush and WAL replay take time
 RETRIES_MAX = 5  # bounds the retries of a request that crashes the agent every time
 IN_FLIGHT_MAX = 32  # pipelined requests; few enough that they cannot fill the socket while responses are unread
-READ_BYTES = 256 << 10  # about the size of the kernel's socket buffer
 
 Location = Union[str, "os.PathLike[str]"]
 Result = TypeVar("Result")
@@ -122,28 +122,27 @@ def is_starting(folder: Path) -> bool:
     return False
 
 
-class Connection:
+class _RawStream(io.RawIOBase):
+    """Lets a buffered reader call `read_into`. The stream of `socket.makefile` is unusable after its first timeout."""
+
+    def __init__(self, read_into: Callable[[memoryview], int]) -> None:
+        self._read_into = read_into
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, view: Any) -> int:
+        return self._read_into(view)
+
+
+class Connection(FramedConnection):
     """A connection to the agent. Methods raise its errors, Interrupted if it disconnects, and TimedOut if it hangs."""
 
     def __init__(self, folder: Path, limit: Deadline | None = None) -> None:
         self.folder, self._limit = folder, limit
         self.idle: Callable[[], None] = lambda: None  # called on every tick while waiting for a response
         self.sock = _connect(folder)
-        self._buffer = bytearray()
-
-    def close(self) -> None:
-        self.sock.close()
-
-    def ask(self, command: str, **arguments: Any) -> Any:
-        """Send a request and return its single response."""
-        self.request(command, arguments)
-        return self.receive()["answer"]
-
-    def rows(self, command: str, **arguments: Any) -> Iterator[JsonObject]:
-        """Send a request and yield its streamed responses."""
-        self.request(command, arguments)
-        while (line := self.receive()).get("more"):
-            yield line["answer"]
+        self._incoming = io.BufferedReader(_RawStream(self._read_into), READ_BUFFER_BYTES)
 
     def pipeline(
         self, command: str, requests: Sequence[JsonObject], late: Callable[[], JsonObject] = dict
@@ -157,14 +156,16 @@ class Connection:
             while sent < min(len(requests), ended + IN_FLIGHT_MAX):
                 self.request(command, {**requests[sent], **late()}, sent)
                 sent += 1
-            line = self._line()
+            line = self.read_line()
+            if line.get("id") is None:  # an error of the whole connection
+                self.checked(line)
             ended += not line.get("more")
             yield line["id"], line
 
     def request(self, command: str, arguments: JsonObject, number: int = 0) -> None:
         """Send a request. Arguments that are None are omitted, because an older agent may not know them."""
         given = {name: value for name, value in arguments.items() if value is not None}
-        self.send(json.dumps({"id": number, "do": command, **given}, default=os.fspath).encode() + b"\n")
+        self.send(request_line(number, command, given))
 
     def send(self, content: bytes | memoryview, descriptor: int | None = None) -> None:
         """Send bytes. A descriptor goes with a single byte."""
@@ -177,58 +178,31 @@ class Connection:
                 self._check_timeout(began)
             except OSError:
                 self.receive()  # raises the error that the agent may have sent before it closed the connection
-                raise self._closed_error() from None
+                raise self.gone() from None
 
-    def receive(self) -> JsonObject:
-        """Return the agent's next response line, or raise the matching exception if it is an error."""
-        return checked(self._line())
-
-    def block(self, size: int) -> bytearray:
-        """Read exactly `size` raw bytes."""
-        while len(self._buffer) < size:
-            self._read()
-        block = self._buffer[:size]
-        del self._buffer[:size]
-        return block
-
-    def _line(self) -> JsonObject:
-        searched = 0
-        while (end := self._buffer.find(b"\n", searched)) < 0:
-            searched = len(self._buffer)
-            self._read()
-        line: JsonObject = json.loads(self.block(end + 1))
-        return checked(line) if line.get("id") is None else line
-
-    def _read(self) -> None:
+    def _read_into(self, view: memoryview) -> int:
+        """Wait for bytes, and return their count. It is 0 if the connection has closed."""
         began = time.monotonic()
         while True:
             check_cancelled()
             try:
-                piece = self.sock.recv(READ_BYTES)
-                break
+                return self.sock.recv_into(view)
             except socket.timeout:
                 self._check_timeout(began)
             except OSError:
-                raise self._closed_error() from None
+                return 0
             self.idle()
-        if not piece:
-            raise self._closed_error()
-        self._buffer += piece
 
     def _check_timeout(self, began: float) -> None:
         until = max(self._limit.until, began) + LATE_SECONDS if self._limit else began + ANSWER_SECONDS
         if time.monotonic() > until:
             raise TimedOut(f"the agent at {self.folder} does not answer; see `spore status`, and its log") from None
 
-    def _closed_error(self) -> Interrupted:
+    def _error_of(self, line: JsonObject) -> SporeError:
+        return error_of(line)
+
+    def gone(self) -> Interrupted:
         return Interrupted(f"the agent at {self.folder} closed the connection without a response; see its log")
-
-
-def checked(line: JsonObject) -> JsonObject:
-    """Return a response line, or raise the matching exception if it is an error."""
-    if "error" in line:
-        raise error_of(line)
-    return line
 
 
 def _connect(folder: Path) -> socket.socket:

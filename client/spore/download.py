@@ -56,7 +56,7 @@ def read(
     name: str | Artifact | Saved | None, *, version: str | None = None, directory: Location | None = None
 ) -> bytes:
     """Return the bytes of an artifact, or of one file of a directory artifact. A directory gives its tar archive."""
-    work = by_name(name, lambda agent, artifact: b"".join(Incoming(agent, artifact, version).blocks()))
+    work = by_name(name, lambda agent, artifact: b"".join(map(bytes, Incoming(agent, artifact, version).blocks())))
     return _download(directory, work)
 
 
@@ -99,13 +99,13 @@ class Incoming:
             self.verified = self._hasher is not None
 
     def blocks(self) -> Iterator[Block]:
-        """Yield the content. Raises after the last block if verification fails."""
+        """Yield the content, each block in the buffer of the last. Raises at the end if verification fails."""
         return verified(self._received(), self.header, self._hasher)
 
-    def _received(self) -> Iterator[bytearray]:
+    def _received(self) -> Iterator[Block]:
         done = 0
-        while "bytes" in (line := self._agent.receive()):
-            yield self._agent.block(line["bytes"])
-            done += line["bytes"]
+        for block in self._agent.blocks():
+            yield block
+            done += len(block)
             if self._progress:
                 self._progress(Progress("fetching", self.header["name"], done, self.header["size"]))

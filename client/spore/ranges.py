@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import logging
 import os
 import tempfile
@@ -14,12 +13,10 @@ from typing import IO, NamedTuple
 from spore.connection import Connection, Deadline, Location, call
 from spore.download import Incoming
 from spore.errors import NotFound, OldAgent, Refused
-from spore.local_socket import LINE_BYTES_MAX
 from spore.names import Named, name_of
+from spore.portable.framing import batches
 from spore.queries import listed
 from spore.values import JsonObject
-
-RANGES_BYTES_MAX = LINE_BYTES_MAX * 3 // 4  # of one request's line; the rest is for the name
 
 Deliver = Callable[[int, io.BytesIO], None]
 
@@ -98,29 +95,18 @@ class Reader:
         call(self._directory, work, Deadline(None))
 
     def _received(self, agent: Connection, ranges: Sequence[Range]) -> Iterator[io.BytesIO]:
-        for batch in _batches(ranges):
+        for batch in batches(ranges):
             agent.ask("read", ranges=batch, **self._pinned)
+            blocks = agent.blocks()
             block = memoryview(b"")
             for each in batch:
                 content = io.BytesIO()
                 while left := each.length - content.tell():
-                    block = block or memoryview(agent.block(agent.receive()["bytes"]))
+                    block = block or next(blocks)
                     block = block[content.write(block[:left]) :]
                 content.seek(0)
                 yield content
             agent.receive()
-
-
-def _batches(ranges: Sequence[Range]) -> Iterator[Sequence[Range]]:
-    first = size = 0
-    for index, each in enumerate(ranges):
-        length = len(json.dumps(each)) + 2
-        if size and size + length > RANGES_BYTES_MAX:
-            yield ranges[first:index]
-            first, size = index, 0
-        size += length
-    if size:
-        yield ranges[first:]
 
 
 def _joined(above: str, below: str) -> str:

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from glob import escape
 
-from spore.connection import TICK_SECONDS, Connection, Deadline, Location, call, cancelled, checked, pause
+from spore.connection import TICK_SECONDS, Connection, Deadline, Location, call, cancelled, pause
 from spore.errors import NotFound, Refused, SporeError, TimedOut
 from spore.queries import listed
 from spore.responses import error_code, why_code
@@ -102,7 +102,7 @@ class _Sync:
         results, done = {}, 0
         seen: dict[int, tuple[int, int]] = {}
         for index, line in self._agent.pipeline("sync", asked, lambda: {"timeout_seconds": self._limit.left()}):
-            row = checked(line).get("answer", {})
+            row = self._agent.checked(line).get("answer", {})
             if row.get("result"):
                 results[index] = row
             elif row:

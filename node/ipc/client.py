@@ -5,10 +5,9 @@ Every command imports this module, so it imports nothing slow.
 
 from __future__ import annotations
 
-import json
+import io
 import socket
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
@@ -25,12 +24,12 @@ from node.ipc.errors import (
 )
 from node.ipc.responses import error_code
 from protocol.errors import Code, code_of
+from storage.portable.framing import READ_BUFFER_BYTES, FramedConnection, request_line
 
-READ_BUFFER_BYTES = 256 << 10  # thousands of short responses, or a quarter of a block, per system call
 POLL_SECONDS = 0.5  # between attempts to connect to an agent that is starting
 
 
-class Client:
+class Client(FramedConnection):
     """One connection to the agent of a data directory.
 
     Raises NoAgentError if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
@@ -41,22 +40,13 @@ class Client:
     def __init__(self, directory: Path, seconds: float | None = None) -> None:
         self.directory = directory
         self.sock = _connect(directory, seconds)
-        self._incoming = self.sock.makefile("rb", buffering=READ_BUFFER_BYTES)
-
-    def close(self) -> None:
-        self._incoming.close()
-        self.sock.close()
+        self._incoming = io.BufferedReader(self.sock.makefile("rb", buffering=0), READ_BUFFER_BYTES)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def ask(self, command: str, **arguments: Any) -> Any:
-        """Send a request and return its single response."""
-        self.send(command, arguments)
-        return self.receive()["answer"]
 
     def watches(self, only: str) -> Any:
         """List at least the watches that `only` selects. An older agent lists all."""
@@ -67,45 +57,19 @@ class Client:
                 raise
         return self.ask("watches")
 
-    def rows(self, command: str, **arguments: Any) -> Iterator[Any]:
-        """Send a request and yield its streamed responses."""
-        self.send(command, arguments)
-        while (line := self.receive()).get("more"):
-            yield line["answer"]
-
-    def send(self, command: str, arguments: dict[str, Any]) -> None:
+    def request(self, command: str, arguments: dict[str, Any]) -> None:
         # The agent may have sent an error before it closed the connection. `receive` raises that error.
         with suppress(BrokenPipeError, ConnectionResetError):
             self.sock.sendall(request_line(0, command, arguments))
 
-    def receive(self) -> dict[str, Any]:
-        """Return the next line, or raise it if it is an error."""
-        line = self.read_line()
-        if "error" in line:
-            raise response_error(line)
-        return line
-
     def read_line(self) -> dict[str, Any]:
-        """Return the next line, even if it is an error."""
         try:
-            line = self._incoming.readline()
+            return super().read_line()
         except ConnectionResetError:
-            line = b""
-        if not line.endswith(b"\n"):
-            raise self.gone()
-        fields: dict[str, Any] = json.loads(line)
-        return fields
+            raise self.gone() from None
 
-    def blocks(self) -> Iterator[memoryview]:
-        """Yield the content of a response. A block is valid only until the next one is requested."""
-        buffer = memoryview(b"")
-        while (line := self.receive()).get("more"):
-            if len(buffer) < line["bytes"]:
-                buffer = memoryview(bytearray(line["bytes"]))
-            block = buffer[: line["bytes"]]
-            if self._incoming.readinto(block) != len(block):
-                raise self.gone()
-            yield block
+    def _error_of(self, line: dict[str, Any]) -> AgentResponseError:
+        return response_error(line)
 
     def gone(self) -> CommandError:
         return CommandError(
@@ -131,10 +95,6 @@ def patient(directory: Path, seconds: float) -> Client:
             if time.monotonic() >= until:
                 raise
         time.sleep(POLL_SECONDS)
-
-
-def request_line(request_id: int, command: str, arguments: dict[str, Any]) -> bytes:
-    return json.dumps({"id": request_id, "do": command, **arguments}, separators=(",", ":")).encode() + b"\n"
 
 
 def _connect(directory: Path, seconds: float | None) -> socket.socket:

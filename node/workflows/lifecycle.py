@@ -193,7 +193,7 @@ def _stop(client: Client, target: _Target, now: bool, *, supervisor: bool) -> St
     except TimeoutError:
         message = f"the agent at {target.directory} does not answer; `spore stop --now` kills it"
         raise CommandError(message, code=Code.AGENT_BUSY) from None
-    client.send("events", {"follow": True})
+    client.request("events", {"follow": True})
     client.sock.settimeout(STOP_SECONDS)
     if target.unit and not leaving:
         systemctl.control(target.unit, "stop", "--no-block")

@@ -1,8 +1,9 @@
-"""File handling that the agent, the command line and the Python client share.
+"""File and socket handling that the agent, the command line and the Python client share.
 
 The client ships this package as `spore.portable` through a symlink. Its modules therefore use relative imports, run on
 Python 3.9, and need only the standard library.
 
+    framing               write requests to the agent's socket, and read its responses
     headers, tar_format   the bytes of a directory artifact's archive
     walk, no_follow       walk a tree, and open what is in it, without following symlinks
     scan, link_targets    list a directory, and resolve the symlinks that lead out of it

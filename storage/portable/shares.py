@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import pickle
 import re
@@ -15,14 +14,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from .attributes import set_mode, set_mtime
 from .destination import Block
 from .errors import DamagedError
+from .framing import batches
 
 PARTIAL = ".spore-partial"  # marks a directory that lacks data of other hosts
-REQUEST_BYTES_MAX = 48 << 10  # of paths or ranges; the agent reads lines of 64 KiB
 
 # The files that only their own rank loads, at the same world size: verl's, and DeepSpeed's optimizer partitions.
 _PRIVATE = re.compile(r".*_world_size_\d+_rank_\d+\.pt|(?:bf16_)?zero_pp_rank_\d+_mp_rank_\d+_optim_states\.pt")
@@ -30,7 +29,6 @@ _SHARD = re.compile(r"__(\d+)_\d+\.distcp")
 _RANK_METADATA = re.compile(r"__\d+\.metadata")
 
 Row = dict[str, Any]
-Item = TypeVar("Item")
 Blocks = Callable[[str, dict[str, Any]], Iterator[Block]]  # sends a request, and yields the blocks of the response
 
 
@@ -98,7 +96,7 @@ class Download:
             else:
                 files.append(row)
         rows_at = {row["path"]: row for row in files}
-        for paths in _batches(list(rows_at)):
+        for paths in batches(list(rows_at)):
             batch_folder.mkdir()
             asked = {"name": self.name, "version": self.version, "host": self.host, "only": paths, "check": True}
             extract_blocks(self.blocks("get", asked), batch_folder)
@@ -123,7 +121,7 @@ class Download:
             (into / path).parent.mkdir(parents=True, exist_ok=True)
             with open(into / path, "xb") as file:
                 file.truncate(row["size"])
-        for batch in _batches(ranges):
+        for batch in batches(ranges):
             _scatter(self.blocks("read", {"name": self.name, "version": self.version, "ranges": batch}), batch, into)
         for path, row in rows.items():
             set_mode(into / path, row["mode"] & 0o777 | 0o400)
@@ -146,18 +144,6 @@ def _scatter(blocks: Iterator[Block], ranges: Sequence[tuple[str, int, int]], in
                 block = block[file.write(block[:left]) :]
     for _ in blocks:
         pass
-
-
-def _batches(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
-    first = size = 0
-    for at, item in enumerate(items):
-        length = len(json.dumps(item)) + 2
-        if size and size + length > REQUEST_BYTES_MAX:
-            yield items[first:at]
-            first, size = at, 0
-        size += length
-    if size:
-        yield items[first:]
 
 
 class _Fields:

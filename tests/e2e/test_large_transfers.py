@@ -14,7 +14,8 @@ import spore
 from node.api.reader import EARLY_BYTES_MIN
 from node.demo.local_fleet import LocalFleet
 from node.ingest.incoming_puts import PUT_BYTES_MIN
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
+from storage.portable.framing import request_line
 from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS, logged, process_id, running
 from tests.support.blobstores import some_bytes

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError
+from storage.portable.framing import request_line
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

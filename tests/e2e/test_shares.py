@@ -118,7 +118,7 @@ def test_shares_become_one_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None
     archive = layout.before(0) + b"x" * 512 + layout.end
     terms = {"kind": "checkpoint", "name": "checkpoints/run/step-2", "size": len(archive), "folder": True}
     with Client(fleet.nodes["b"].folder) as client:
-        client.send("put", terms | {"share": json.dumps({"job": job(1), "save": "1"})})
+        client.request("put", terms | {"share": json.dumps({"job": job(1), "save": "1"})})
         client.sock.sendall(archive)
         assert client.receive()["answer"]["name"] == f"{RUN}/step-2"
     saves(fleet, "c", RUN, ("step-2", True))

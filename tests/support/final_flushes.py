@@ -17,7 +17,8 @@ from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
 from node.host.priority import NICE
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
+from storage.portable.framing import request_line
 from tests.support.agents import process_id, signalled, started, stopped
 
 DEPARTING = "a"  # the node that shuts down

@@ -38,9 +38,10 @@ from node.demo.game import SelfPlay
 from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.ingest.open_files import SIZE_BYTES_MIN
 from node.ingest.sqlite.header import HEADER_BYTES
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError, CommandError
 from node.live.files import WHOLE_BYTES_MAX
+from storage.portable.framing import request_line
 from tests.support.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
 from tests.support.tallies import (
     AIMED_CHUNKS_MAX,

@@ -18,8 +18,9 @@ from random import Random
 from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
 from node.ipc.errors import CommandError
+from storage.portable.framing import request_line
 from tests.support.final_flushes import held_by
 from tests.support.vanishing import newcomer
 

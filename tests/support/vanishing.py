@@ -18,9 +18,10 @@ from blake3 import blake3
 
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.ipc.client import Client, request_line
+from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.pki.identity import Identity
+from storage.portable.framing import request_line
 from tests.support.agents import GENEROUS_SECONDS, started
 from tests.support.final_flushes import held_by
 

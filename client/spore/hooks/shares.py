@@ -29,7 +29,8 @@ from spore.hooks.leftovers import dated, note_stored, without_leftovers
 from spore.hooks.ranks import Ranks
 from spore.portable.destination import new_folder
 from spore.portable.errors import FileError
-from spore.portable.shares import REQUEST_BYTES_MAX, Download, clashes, needs_of
+from spore.portable.framing import REQUEST_BYTES_MAX
+from spore.portable.shares import Download, clashes, needs_of
 from spore.portable.sources import Archive
 from spore.portable.walk import files_below, ignore_error, walk
 from spore.upload import hold
@@ -264,11 +265,10 @@ def fetch(save: JsonObject, ranks: Ranks, whole: bool, below: Path, directory: L
     needs = needs_of(rows, host, same and not whole)
     path = below / f"{'all' if whole or not same else 'host'}-{host + 1}" / name.rpartition("/")[2]
 
-    def blocks(request: str, arguments: JsonObject) -> Iterator[bytearray]:
+    def blocks(request: str, arguments: JsonObject) -> Iterator[memoryview]:
         with closing(Connection(node_folder(directory), Deadline(None))) as agent:
             agent.ask(request, **arguments)
-            while "bytes" in (line := agent.receive()):
-                yield agent.block(line["bytes"])
+            yield from agent.blocks()
 
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from node.ipc.client import Client, request_line, response_error
+from node.ipc.client import Client, response_error
 from node.reader.content import Copy
 from node.workflows.errors import row_code
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.names import called, is_folder
 from protocol.values import Record
 from storage.errors import StoreError
+from storage.portable.framing import request_line
 
 NO_CONTENT = Reason(Code.FILE_MISSING, "the disk or backup does not contain this artifact's content")
 BLOCK_BYTES = 1 << 20

@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from node.ipc.address import attached, widen
-from node.ipc.client import Client, request_line, response_error
+from node.ipc.client import Client, response_error
 from node.ipc.errors import CommandError
 from node.workflows.put.sources import Opened, Source, SourceError, opened
+from storage.portable.framing import request_line
 from storage.portable.sources import MARKER, Passed
 
 BATCH_BYTES = 128 << 10  # a UNIX socket's buffer holds about 200 KiB
