@@ -29,7 +29,6 @@ from node.recovery.view import StoreView
 from node.render.text import counted, moment
 from protocol.composites import Position
 from protocol.errors import NO_REASON, Code, Reason
-from protocol.links.ranges import Extent
 from protocol.names import INDEX_KIND, is_composite
 from protocol.retention.retired import recoverable
 from protocol.run_states import FINISHED
@@ -175,20 +174,9 @@ class StoreRequests:
         own = [str(root.absolute()) for root in self._store.reader.roots]  # a restore must not move them aside
         return {"size": record.size, "ranges": True, "agent_directories": own}, _read(copy, start, end or record.size)
 
-    async def get(self, name: str, version: str, host: int, only: list[object] | None, **_: object) -> tuple[Any, Any]:
-        """Send a multi-host save as an archive."""
-        save = self._save(name, version)
-        files = saves.merged(await saves.read_files(self._content, save), host)
-        return saves.archive_of(self._view, self._extents, save, files, only)
-
-    async def _extents(self, extents: Sequence[Extent]) -> Blocks:
-        for record, start, end in extents:
-            assert record is not None, "a share has no holes"
-            async for block in _read(await self._copy_of(record), start, end):
-                yield block
-
     async def _content(self, record: Record) -> bytes:
-        return b"".join([block async for block in self._extents([Extent(record, 0, record.size)])])
+        copy = await self._copy_of(record)
+        return b"".join([block async for block in _read(copy, 0, record.size)])
 
     async def _copy_of(self, record: Record, may_be_damaged: bool = False) -> Copy:
         reader = self._store.reader

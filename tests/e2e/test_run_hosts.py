@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -16,8 +17,11 @@ from typing import Any
 import pytest
 
 from node.ipc.client import Client
+from node.restore.publication import Aside
+from node.restore.source import Source
 from node.run.hosts.restored_saves import RunSaves
-from node.run.hosts.saves import Saves
+from node.run.hosts.saves import Recipient, Saves
+from storage.portable.shares import PARTIAL
 from storage.snapshots.entries import RESTORING
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.checkpoints import saved
@@ -113,10 +117,10 @@ def test_an_interrupted_restore_continues_within_a_file(
     name, folder, large = f"cut-{is_damaged}", tmp_path / "restored", Random(1).randbytes(8 << 20)
     first, second = (below("step-100", share) for share in LAYOUTS["DCP"].shares())
     saves(hosts, name, [first | {"step-100/large.bin": large, "log.txt": b"1"}, second])
-    blocks, received = Saves._blocks, []
+    blocks, received = Source.blocks, []
 
-    def interrupted(self: Saves, request: str, arguments: dict[str, Any]) -> Iterator[memoryview]:
-        for block in blocks(self, request, arguments):
+    def interrupted(self: Source, *arguments: Any) -> Iterator[memoryview]:
+        for block in blocks(self, *arguments):
             is_halfway = sum(received) < len(large) // 2 <= sum(received) + len(block)
             received.append(len(block))
             yield block
@@ -126,16 +130,45 @@ def test_an_interrupted_restore_continues_within_a_file(
     def restore() -> None:
         RunSaves(set_up.shared("a").data, name).restore(folder, None, "", "", False, print, None)
 
-    monkeypatch.setattr(Saves, "_blocks", interrupted)
+    monkeypatch.setattr(Source, "blocks", interrupted)
     with pytest.raises(KeyboardInterrupt):
         restore()
-    (begun,) = folder.rglob("large.bin")
+    begun = max((folder / RESTORING).rglob("*"), key=lambda path: path.stat().st_size)
     if is_damaged:
         begun.write_bytes(b"other")
     restore()
     assert (folder / "step-100/large.bin").read_bytes() == large
     assert is_damaged or sum(received) < 1.25 * len(large)
     assert not (folder / RESTORING).exists()
+
+
+@pytest.mark.soak
+def test_a_save_is_restored_alike_from_an_agent_that_states_no_shares(
+    set_up: SetUp, hosts: list[Machine], tmp_path: Path
+) -> None:
+    first, second = (below("step-100", share) for share in LAYOUTS["DCP"].shares())
+    first |= {"step-100/data/position": b"0", "step-100/empty": b"", "log.txt": b"1"}
+    saves(hosts, "alike", [first, second | {"step-100/data/position": b"1"}])
+
+    def restored(folder: Path, omitted_field: str) -> dict[Path, object]:
+        folder.mkdir()
+        run = Saves(set_up.shared("a").data, "alike", folder)
+        (save,) = run.rows()
+        save.pop(omitted_field, None)
+        run.restore_step([save], Recipient(1, only_own_ranks=True, may_take_host_files=True), Aside(str(folder)))
+        assert (folder / "step-100/data/position").read_bytes() == b"1"
+        found: dict[Path, object] = {}
+        for path in folder.rglob("*"):
+            is_saved = path.is_file() and path.name != PARTIAL
+            content = (path.read_bytes(), path.stat().st_mtime_ns) if is_saved else None
+            found[path.relative_to(folder)] = (path.stat().st_mode, content)
+        return found
+
+    umask = os.umask(0o027)
+    try:
+        assert restored(tmp_path / "parts", "") == restored(tmp_path / "archive", "shares")
+    finally:
+        os.umask(umask)
 
 
 def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_writes(hosts: list[Machine]) -> None:

@@ -13,7 +13,7 @@ from node.restore.publication import Aside, move
 from node.restore.refresh import Refresh
 from node.restore.retired import kept_snapshots, retired_listing, retired_snapshots
 from node.restore.selection import Selection
-from node.restore.source import LOCAL_CODES
+from node.restore.source import LOCAL_CODES, READ_ERRORS
 from node.restore.workflow import Restored, restore, salvage_save
 from node.run.hosts.save_steps import newest_step
 from node.run.hosts.saves import Recipient, Saves
@@ -183,7 +183,7 @@ class RunSaves:
         with usage_errors(writing=folder):
             try:
                 yield
-            except AgentResponseError as error:
+            except READ_ERRORS as error:
                 if error.code in LOCAL_CODES or "shares" not in saves[0]:  # an older agent does not state them
                     raise
                 for save in saves:

@@ -43,7 +43,7 @@ class Recipient:
 
 @dataclass(frozen=True, slots=True)
 class Saves:
-    """The saves of the run `name`, and its directory on this host. Methods raise CommandError and OSError."""
+    """The saves of the run `name`, and its directory on this host. Methods raise SporeError and OSError."""
 
     directory: Path
     name: str
@@ -115,7 +115,7 @@ class Saves:
             )
         needs = needs_of(files, recipient.host, recipient.only_own_ranks)
         local = compare_with_save(self.folder, save["path"], files, needs, aside)
-        SaveDownload(self.folder, save, recipient.host, self._blocks).run(needs, local, aside)
+        SaveDownload(self.directory, self.folder, save, recipient.host, self._blocks).run(needs, local, aside)
 
     def is_copied_in(self, save: Row, listing: Listing) -> bool:
         """Whether each file that a snapshot has at a save's path is one of the save's, apart from logs.
@@ -154,7 +154,7 @@ class Saves:
         for path in needs.whole:
             affected.update(str(parent) for parent in Path(path).parents)
         local.different = [path for path in local.different if path in affected]
-        SaveDownload(self.folder, save, 0, self._blocks).run(needs, local, aside)
+        SaveDownload(self.directory, self.folder, save, 0, self._blocks).run(needs, local, aside)
 
     def _files_of(self, save: Row) -> list[Row]:
         """List every host's files of a whole save."""

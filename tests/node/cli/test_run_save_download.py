@@ -22,7 +22,7 @@ def test_a_staging_directory_that_cannot_be_listed_fails_the_restore_and_is_name
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(tmp_path, {f"step-1/{PARTIAL}": b""})
-    staging = tmp_path / ".spore-restore/saves/abc"
+    staging = tmp_path / ".spore-restore/saves/abc/step-1"
     scandir = os.scandir
 
     def failing_in_staging(path: Any) -> Any:
@@ -32,7 +32,7 @@ def test_a_staging_directory_that_cannot_be_listed_fails_the_restore_and_is_name
 
     monkeypatch.setattr(os, "scandir", failing_in_staging)
     save = {"name": "watch/run/step-1", "path": "step-1", "digest": "abc"}
-    download = SaveDownload(tmp_path, save, 0, lambda request, arguments: iter(()))
+    download = SaveDownload(tmp_path / "no-agent", tmp_path, save, 0, lambda request, arguments: iter(()))
     resumption = Resumption(tmp_path / "no-agent", "run", tmp_path, 0, False, print)
     agreement = Agreement(resumption, KnownRun("", [], False), whole=False)
     with pytest.raises(CommandError) as raised:  # and no older save is tried
