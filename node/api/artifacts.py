@@ -34,6 +34,9 @@ from protocol.names import called
 from protocol.values import Record
 from storage.archive.layout import FOOTER_BYTES, LISTING_BYTES_MAX, Layout, find_listing, read_listing
 from storage.errors import StoreError
+from storage.snapshots.entries import InvalidSnapshotError
+from storage.snapshots.index import parse_index
+from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
 
 
 class ArtifactReader(Protocol):
@@ -111,6 +114,28 @@ async def read_part(agent: Agent, record: Record) -> bytes:
     """Return the stored bytes of a part or an index of a stream. The caller must limit its size."""
     with closing(await open_copy(agent, record)) as copy:
         return await read_span(copy, (0, record.size))
+
+
+async def load_listing(records: Sequence[Record], read: ReadPart) -> tuple[Listing, dict[int, Record]]:
+    """Read the listing of a snapshot or a share, given the records of its parts and then its index.
+
+    Returns the record for each part's number too. Also raises InvalidSnapshotError.
+    """
+
+    async def whole(record: Record) -> bytes:
+        if record.size > PAGE_BYTES_MAX:
+            raise InvalidSnapshotError("its index or a page of its listing is too large")
+        return await read(record)
+
+    known = {(record.digest, record.size): record for record in records}
+    index = await asyncio.to_thread(parse_index, await whole(records[-1]))
+    parts = {}
+    for number, part in index.parts.items():
+        if (part.digest, part.size) not in known:
+            raise InvalidSnapshotError("its index names a part that its record does not")
+        parts[number] = known[part.digest, part.size]
+    pages = {index.parts[number]: await whole(parts[number]) for layer in index.layers for number in layer}
+    return await asyncio.to_thread(Listing.load, index, pages.__getitem__), parts
 
 
 async def read_span(reader: ArtifactReader, span: Span) -> bytes:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.api import responses as r
-from node.api.artifacts import ReadPart, read_part
+from node.api.artifacts import ReadPart, load_listing, read_part
 from node.api.extent_reader import Block, ExtentReader
 from node.api.snapshots import newest_record
 from node.ipc.errors import EXIT_USAGE, ApiError
@@ -25,8 +25,6 @@ from storage.archive.layout import Listing as ArchiveListing
 from storage.portable.headers import ZEROS
 from storage.portable.headers import Entry as Member
 from storage.snapshots.entries import Entry, InvalidSnapshotError
-from storage.snapshots.index import parse_index
-from storage.snapshots.listing import PAGE_BYTES_MAX, Listing
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -121,19 +119,13 @@ async def read_files(read: ReadPart, save: Save) -> list[SharedFile]:
 
 
 async def _files_of_host(read: ReadPart, save: Save, host: int, turns: asyncio.Semaphore) -> list[SharedFile]:
-    records = {record.digest: record for record in save.records_of(host)}
     try:
         async with turns:
-            index = parse_index(await _content(read, save.indexes[host]))
-            if not all(part.digest in records for part in index.parts.values()):
-                raise InvalidSnapshotError("its index refers to an unknown part")
-            wanted = (index.parts[number].digest for layer in index.layers for number in layer)
-            pages = {digest: await _content(read, records[digest]) for digest in wanted}
-        listing = await asyncio.to_thread(Listing.load, index, lambda part: pages[part.digest])
+            listing, parts = await load_listing(save.records_of(host), read)
         files = []
         for entry in listing.below():
             number, offset, length = entry.extents[0] if entry.extents else (0, 0, 0)
-            record = records[index.parts[number].digest] if number else None
+            record = parts[number] if number else None
             if entry.size != length or offset + length > (record.size if record else 0):
                 raise InvalidSnapshotError(f"{entry.path[:80]!r} is not one range of a part")
             if entry.type != "d" or not listing.folders[entry.path]:
@@ -141,12 +133,6 @@ async def _files_of_host(read: ReadPart, save: Save, host: int, turns: asyncio.S
     except InvalidSnapshotError as error:
         raise ApiError(f"the share of host {host} in {save.name} cannot be read: {error}", code=error.code) from error
     return files
-
-
-async def _content(read: ReadPart, record: Record) -> bytes:
-    if record.size > PAGE_BYTES_MAX:
-        raise InvalidSnapshotError("its index or a page of its listing is too large")
-    return await read(record)
 
 
 async def files_of(agent: Agent, save: Save, user: int = 0, host: int = -1) -> dict[str, SharedFile]:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-from node.api.artifacts import read_layout
+from node.api.artifacts import load_listing, read_layout
 from node.api.saves import SharedFile, merged
 from node.ipc.errors import ApiError
 from protocol.errors import Code
@@ -16,8 +16,7 @@ from protocol.values import Record
 from storage.archive.layout import Layout
 from storage.portable.headers import Type
 from storage.snapshots.entries import HOLE, InvalidSnapshotError
-from storage.snapshots.index import parse_index
-from storage.snapshots.listing import PAGE_BYTES_MAX, Listing, joined
+from storage.snapshots.listing import Listing, joined
 
 Read = Callable[[Sequence[Extent]], Awaitable[bytes]]
 TYPES: dict[str, Type] = {"f": "file", "d": "folder", "l": "link"}
@@ -110,20 +109,10 @@ def _archive_table(record: Record, layout: Layout) -> Table:
 
 async def snapshot_tree(records: Sequence[Record], read: Read) -> Tree:
     """Read the listing of a snapshot, given the records of its parts and then its index. Raises ApiError."""
-    name, known = records[-1].name, {(record.digest, record.size): record for record in records}
-
-    async def whole(record: Record) -> bytes:
-        if record.size > PAGE_BYTES_MAX:
-            raise InvalidSnapshotError("its index or a page of its listing is too large")
-        return await read([_all_of(record)])
-
+    name = records[-1].name
     try:
-        index = await asyncio.to_thread(parse_index, await whole(records[-1]))
-        if any((part.digest, part.size) not in known for part in index.parts.values()):
-            raise InvalidSnapshotError("its index names a part that its record does not")
-        parts = {number: known[part.digest, part.size] for number, part in index.parts.items()}
-        pages = {index.parts[number]: await whole(parts[number]) for layer in index.layers for number in layer}
-        return _Snapshot(name, await asyncio.to_thread(Listing.load, index, pages.__getitem__), parts)
+        listing, parts = await load_listing(records, lambda record: read([_all_of(record)]))
+        return _Snapshot(name, listing, parts)
     except InvalidSnapshotError as error:
         raise ApiError(f"{called(name)} cannot be read: {error}", code=error.code) from error
 

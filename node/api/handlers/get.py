@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -249,10 +249,18 @@ class GetHandler:
 
     async def contents(self, name: str) -> AsyncIterator[ContentRow]:
         """List the entries of a directory artifact, sorted by path."""
+        for entry in await self._entries(name):
+            yield {
+                "path": entry.path,
+                "size": entry.size,
+                "mode": entry.mode,
+                "type": entry.type,
+                "target": entry.target,
+            }
+
+    async def _entries(self, name: str) -> Sequence[Entry]:
         if (save := meant_save(self.agent, name)) is not None:
-            for member in await members_of(self.agent, save):
-                yield cast("ContentRow", member._asdict())
-            return
+            return await members_of(self.agent, save)
         record = newest_of(self.agent, name)
         record = record if is_directory(record) else newest_version(self.agent, name)
         if not (is_folder(record.name) or is_directory(record)):
@@ -262,14 +270,7 @@ class GetHandler:
         else:
             reader, layout = await open_directory(self.agent, record)
             reader.close()
-        for entry in layout.listing.entries:
-            yield {
-                "path": entry.path,
-                "size": entry.size,
-                "mode": entry.mode,
-                "type": entry.type,
-                "target": entry.target,
-            }
+        return layout.listing.entries
 
     def _folder_around(self, name: str) -> tuple[Record, str] | None:
         """Return the directory artifact that would contain this name, and the path inside it."""
