@@ -23,7 +23,7 @@ from node.watch.deferral import POSTPONED, Deferred
 from node.watch.file_store import SECOND_NS, SourceFile
 from node.watch.save_names import resembles_save
 from storage.blobstore.leases import OpenState
-from storage.blobstore.mappings import TICK_NS, tick_of
+from storage.blobstore.mappings import CLOCK_REALTIME_COARSE, TICK_NS, tick_of
 from storage.mounts import may_be_remote
 from storage.snapshots.entries import Entry
 from storage.snapshots.listing import Listing, joined
@@ -32,7 +32,6 @@ from storage.snapshots.stamps import stamp_of
 LOGS_MAX = 256  # closed logs that each update stats, because reopening one and appending to it causes no event
 AGREEMENT_SECONDS = 0.25  # to find an instant without an append; after that, the sizes are one pass of stats apart
 PAUSE_SECONDS = 0.001  # between those tries
-CLOCK_REALTIME_COARSE = 5  # linux/time.h; no later write gets an earlier time than this clock shows
 
 
 class Moment:

@@ -32,6 +32,7 @@ from protocol.shares.records import Job
 from protocol.streams import order, pruning
 from protocol.streams.summary import Summary, short_name, snapshot_id, stream_of
 from protocol.values import Record
+from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
 
 WATCHES_MAX = 64  # each has an inotify instance, of which a user gets 128 by default
 STOP_SECONDS = 5.0  # for a running update; it may hang on its mount
-CLOCK_REALTIME_COARSE = 5  # linux/time.h; file times come from this clock, which lags the precise one
 GROUPS_MAX = 1_000  # per watch; one is enough to make the node unsafe
 # How `spore risk` shows a pending path. Any other code counts as "refused".
 _CATEGORIES: dict[Code, Category] = {

@@ -32,6 +32,7 @@ IN_MEMORY = frozenset({0x01021994, 0x858458F6, 0x958458F6})  # tmpfs, ramfs and 
 ON_DISK = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010})  # ext4, XFS, Btrfs and F2FS
 FS_IOC_FIEMAP = 0xC020660B
 FIEMAP_FLAG_SYNC = 1  # from linux/fiemap.h
+CLOCK_REALTIME_COARSE = 5  # linux/time.h; no later write gets an earlier file time than this clock shows
 TICK_NS = 20_000_000  # file times lag the clock by up to this much
 COARSE_TICK_NS = 2 * 10**9  # likewise where they are whole seconds: FAT counts in twos
 DESCRIPTORS_CACHE_NS = 500_000_000  # less than a file without a known writer must stay unchanged

@@ -18,10 +18,10 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.restore import restore
-from node.watch.service import CLOCK_REALTIME_COARSE
 from node.workflows.get.download import fetch
 from protocol.errors import Code
 from storage.archive.layout import Layout, Listing
+from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from storage.portable.headers import Entry
 from tests.e2e.test_buckets import ALONE, fleet_with
 from tests.e2e.test_stream_backups import has_part
