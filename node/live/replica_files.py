@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -28,17 +28,15 @@ from protocol.replication.lineage import kept_label
 from protocol.values import Digest, Place, Record
 from storage.blobstore.access import umask_of
 from storage.blobstore.blobstore import BlobStore
-from storage.errors import NoSpaceError, StoreError, storage_errors
+from storage.blobstore.file_io import TEMP_FILE_FLAGS
+from storage.errors import NoSpaceError, storage_errors
 from storage.files import FileLayer, opened
 from storage.portable.attributes import set_mode
 from storage.portable.sqlite_files import SIDECARS
-from storage.segments.format import CHECKSUM_MASK, SQLITE, Segment
+from storage.segments.format import CHECKSUM_MASK, SQLITE
 
-if TYPE_CHECKING:  # these import numpy, which a node without replicas does not need
-    from node.live.new_file import NewFile
+if TYPE_CHECKING:  # this imports numpy, which a node without replicas does not need
     from node.live.plain_file import Content
-
-FIRST_FILE_SEGMENTS_MAX = 1024  # three snapshots' worth; with more, the file changes faster than it arrives
 
 
 class _Applied(NamedTuple):
@@ -73,7 +71,6 @@ class ReplicaFiles(NotedFiles):
     def __init__(self, blobstore: BlobStore, stop: Callable[[], bool], fleet: Callable[[], Fleet]) -> None:
         super().__init__(blobstore, stop, fleet)
         self._applied: dict[str, _Applied] = {}  # by name
-        self._first_files: dict[str, NewFile] = {}  # the temp files of replicas whose segments are still arriving
 
     def _forget(self, stream: str) -> None:
         self._applied.pop(stream, None)
@@ -95,7 +92,7 @@ class ReplicaFiles(NotedFiles):
             is_current = note.order >= newest.order and not note.updating
             may_return = not is_current and note.path != paths[0] and self._is_free(paths[0])
             if (note.path not in paths or may_return) and not self._occupied.is_open(note.path):
-                self._require_space(stream, marks.file_bytes_of(newest), is_wanted)
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
                 self._remove(note, to_trash=False)
                 return self._create(records, paths, is_wanted)
             if note.order == newest.order:
@@ -115,14 +112,14 @@ class ReplicaFiles(NotedFiles):
         if marks.content_of(newest) != note.content:
             self._remove(note, to_trash=False)
             return self._create(records, [note.path], is_wanted)
-        self._require_space(note.stream, max(0, marks.file_bytes_of(newest) - note.size), is_wanted)
+        self._require_space(max(0, marks.file_bytes_of(newest) - note.size), is_wanted)
         applied = self._applied_segments(note, newest)
         needed = [*(part for part in records[:-1] if part.digest not in applied), newest]
         with content_of(self._blobstore, needed, partial=bool(applied)) as content:
             if note.content != SQLITE:
                 self._update_log(note, newest, content)
             elif self._has_other_names(note) or not self._update_database(note, newest, content):
-                self._require_space(note.stream, marks.file_bytes_of(newest), is_wanted)
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
                 return self._write_new_file(records, note.path, replaced=note)
         self._note_applied(records)
         return self._root / note.path
@@ -173,7 +170,7 @@ class ReplicaFiles(NotedFiles):
             changes = plain_file.find_changes(content, database, self._stop)
             next_checksum = (checksum + changes.checksum_change) & CHECKSUM_MASK
             if changes:
-                self._require_space(note.stream, len(changes.others) * database.page_bytes, is_wanted=True)  # its log
+                self._require_space(len(changes.others) * database.page_bytes, is_wanted=True)  # its log
                 database.lock()
                 before = replace(note, checksum=checksum).finished(database.signature)
                 self._notes.save(replace(before, updating=True, next_checksum=next_checksum))
@@ -193,7 +190,7 @@ class ReplicaFiles(NotedFiles):
             if not is_free and self._occupied.is_new(path) and self._adopt_if_equal(records, path):
                 return self._root / path
             if is_free or self._occupied.may_set_aside(path):
-                self._require_space(called(newest.name), marks.file_bytes_of(newest), is_wanted)
+                self._require_space(marks.file_bytes_of(newest), is_wanted)
                 return self._write_new_file(records, path)
         return NoUpdate.NO_FREE_PATH
 
@@ -224,13 +221,16 @@ class ReplicaFiles(NotedFiles):
 
         It overwrites only our own earlier replica, and not a file that a user has put at the path meanwhile.
         """
+        from node.live import plain_file
+
         newest = records[-1]
-        new = self._first_files.pop(called(newest.name), None) or self._new_temp_file()
-        with closing(new):
+        with self._temp_file() as (temp_path, fd):
             with content_of(self._blobstore, records) as content:
-                checksum = new.finish(content, [record.digest for record in records])
-            set_mode(new.fd, _replica_mode(newest))
-            note = _note_for(newest, path, checksum).finished(_finish_file(new.path, new.fd, newest))
+                plain_file.write_runs(content.runs(), fd, self._stop)
+                os.ftruncate(fd, content.size)
+                checksum = self._checksum_of(temp_path, fd) if content.description.content == SQLITE else None
+            set_mode(fd, _replica_mode(newest))
+            note = _note_for(newest, path, checksum).finished(_finish_file(temp_path, fd, newest))
             destination = self._resolve(path, create_folders=True)
             if replaced is not None:
                 self._verify(replaced)
@@ -240,7 +240,7 @@ class ReplicaFiles(NotedFiles):
             self._notes.save(replace(note, may_be_absent=True))  # first, so that a scan never ingests the file
             if replaced is None and not self._vacate(note):
                 return NoUpdate.NO_FREE_PATH
-            os.rename(new.path, destination)
+            os.rename(temp_path, destination)
         fsync_folder(destination.parent)
         self._notes.save(note)
         self._note_applied(records)
@@ -270,14 +270,14 @@ class ReplicaFiles(NotedFiles):
             if not place.published and self._occupied.is_open(place.path):
                 return None
             path = self._resolve(place.path)
-            self._require_space(version.name, place.size, is_wanted=True)
+            self._require_space(place.size, is_wanted=True)
             status = os.lstat(path)
-            with closing(self._new_temp_file()) as copy:
-                shutil.copyfile(path, copy.path)
-                checksum = copy.checksum()
+            with self._temp_file() as (temp_path, fd):
+                shutil.copyfile(path, temp_path)
+                checksum = self._checksum_of(temp_path, fd)
                 if checksum is None:  # the name had another type of file, which leaves when its version is dropped
                     return None
-                private = self._blobstore.keep_copy(copy.path, place.digest)
+                private = self._blobstore.keep_copy(temp_path, place.digest)
             path.chmod(status.st_mode | 0o600)
             signature = Signature(status.st_size, status.st_mtime_ns, inode=status.st_ino)
             self._notes.save(_note_for(version, place.path, checksum).finished(signature))
@@ -286,92 +286,37 @@ class ReplicaFiles(NotedFiles):
             self._blobstore.revalidator.places.drop(place.path)
             return private
 
-    def _require_space(self, stream: str, size: int, is_wanted: bool) -> None:
-        """Raise NoSpaceError unless a replica may grow by this size, if need be without the stream's temp file.
+    def _require_space(self, size: int, is_wanted: bool) -> None:
+        """Raise NoSpaceError unless a replica may grow by this size.
 
         A file that the node wants may use the disk up to its cap. A mere holder leaves a margin for copies.
         """
         space = self._blobstore.space
         has_space = space.make_room_for_file if is_wanted else space.can_spare
-        if has_space(size):
-            return
-        self._delete_first_file(stream)
         if not has_space(size):
             raise NoSpaceError("the disk is too close to its cap for the plain file; free space or raise the cap")
 
-    def _new_temp_file(self) -> NewFile:
-        """Create an empty temp file in which a replica can be assembled."""
-        from node.live.new_file import NewFile
+    @contextmanager
+    def _temp_file(self) -> Iterator[tuple[Path, int]]:
+        """Create an empty file, and yield its path and descriptor. It is deleted on exit, unless it was renamed."""
+        path = self._blobstore.temp_file()
+        with opened(FileLayer(), path, TEMP_FILE_FLAGS | os.O_NOFOLLOW) as fd:
+            try:
+                yield path, fd
+            finally:
+                path.unlink(missing_ok=True)
 
-        return NewFile(self._blobstore.temp_file(), self._stop)
+    def _checksum_of(self, path: Path, fd: int) -> int | None:
+        """Return the checksum of the database in a temp file, or None if the file is no database."""
+        from node.live import plain_file, transactions
+
+        with suppress(ChangedByUserError):
+            return plain_file.checksum_of(transactions.JournalTransaction(path, fd), self._stop)
+        return None
 
     def _is_free(self, path: str) -> bool:
         """Whether nothing is at a path or at its SQLite sidecars. A stale WAL or journal would corrupt a database."""
         return not any(os.path.lexists(self._root / f"{path}{suffix}") for suffix in ("", *SIDECARS))
-
-    # --- first files ---
-
-    def extend_first_file(self, stream: str, segments: Sequence[Digest], size: int, paths: Sequence[str]) -> bool:
-        """Write local segments into the temp file from which `update` will create a replica of at least this size.
-
-        Returns False, and deletes the temp file, if the stream has a replica or cannot get one now. `update` then
-        starts afresh and reports the cause. A holder thus builds a large file while its segments arrive, instead of
-        after the last one.
-        """
-        with self._lock_of(stream):
-            can_continue = False
-            try:
-                with suppress(OSError, StoreError):
-                    can_continue = self._add_segments(stream, segments, size, paths)
-            finally:
-                if not can_continue:
-                    self._delete_first_file(stream)
-            return can_continue
-
-    def _add_segments(self, stream: str, segments: Sequence[Digest], size: int, paths: Sequence[str]) -> bool:
-        """Write segments into a stream's first file, unless that file is pointless. Return whether to keep the file.
-
-        The disk must have `size` to spare at every call, so that the file never takes the space of parts to come.
-        """
-        if stream in self.notes or not any(map(self._is_free, paths)):
-            return False
-        if not self._blobstore.space.can_spare(size):
-            return False
-        for digest in segments:
-            self._add_segment(stream, digest)
-        first_file = self._first_files.get(stream)
-        return first_file is None or len(first_file.written) <= FIRST_FILE_SEGMENTS_MAX
-
-    def _add_segment(self, stream: str, digest: Digest) -> None:
-        """Write a segment into a stream's first file, unless the file has it already or this node does not.
-
-        The first file is the temp file that becomes the replica. Filling it while segments arrive makes that ready
-        sooner.
-        """
-        first_file = self._first_files.get(stream)
-        if first_file is not None and digest in first_file.written:
-            return
-        blob = self._blobstore.open_blob(digest)
-        if blob is None:
-            return
-        with closing(blob):
-            segment = Segment(blob)  # first, so that a directory's pack is rejected before a temp file imports numpy
-            if first_file is None:
-                first_file = self._new_temp_file()
-                self._first_files[stream] = first_file
-            first_file.add(digest, segment)
-
-    def discard_first_file(self, stream: str) -> None:
-        """Delete the temp file of `extend_first_file`, once no other thread is working on the stream."""
-        with self._lock_of(stream):
-            self._delete_first_file(stream)
-
-    def _delete_first_file(self, stream: str) -> None:
-        """Delete a stream's unfinished first file, if it has one. The caller holds the stream's lock."""
-        first_file = self._first_files.pop(stream, None)
-        if first_file is not None:
-            with suppress(OSError):  # the next start deletes it
-                first_file.close()
 
 
 def _replica_mode(record: Record) -> int:

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.live import marks
-from node.live.arrivals import Arrival, arriving, is_new_part
 from node.live.noted_files import NoUpdate
 from node.live.replica_files import ReplicaFiles
 from node.live.replica_notes import Note
@@ -36,9 +35,7 @@ from storage.segments.format import SQLITE
 WANTED_SECONDS = 1.0  # between updates on a node whose role or pin wants the file
 UPDATES_PER_SECOND = 2.0  # for all those files together: an update takes eight syncs, however few pages it has
 WANTED_SECONDS_MAX = 3.0  # however many files are busy
-STALLED_SECONDS = 3600.0  # without a new segment, a first file is given up; a part takes 9 minutes at 1 Mbit/s
 RECENT_SECONDS = 60  # a stream that has changed this recently is checked often while it has no file here
-EARLY_BYTES_MIN = 1 << 20  # smaller segments wait for the complete snapshot, because they are soon replaced
 VACATED_MS = 60_000  # a first file waits this long for the replica of a whole version to leave its path
 PLACE_SECONDS_MAX = 600.0  # for `get --here`, whose parts are already in staging
 CHECK_SECONDS = 2.0  # between searches for replicas that a user has changed or deleted
@@ -66,7 +63,6 @@ class Replicas(Assembler):
 
     def __init__(self, context: AgentContext) -> None:
         super().__init__(context)
-        self._arrivals: dict[str, Arrival] = {}  # the streams whose first file is being built, or was given up
         self._unrecorded: set[Digest] = set()  # stored whole versions that the manifest is about to list
         self._obstacles: dict[str, Reason] = {}
 
@@ -155,13 +151,9 @@ class Replicas(Assembler):
         """Return the streams that have a replica here."""
         return self.files.notes
 
-    def _begun(self) -> Collection[str]:
-        """Return the streams whose first file is being built or was given up, which a sweep must visit too."""
-        return self._arrivals
-
     def _concerns(self, record: Record) -> bool:
         """Whether a new record may call for a first replica: it is a part or a snapshot of a live file."""
-        return is_new_part(record) or marks.is_paged(record) or is_database(record)
+        return _may_be_segment(record) or is_database(record)
 
     def _awaits_content(self, record: Record) -> bool:
         return is_composite(record.name) and not self._context.core.backlog.has_bytes(record.digest)
@@ -173,29 +165,30 @@ class Replicas(Assembler):
         catalog = self._context.core.ctx.catalog
         stored = {place.digest for batch in batches for place in batch.places if place.private}
         for record in chain.from_iterable(map(catalog.sharers, stored)):
-            if is_composite(record.name) and record.kind != WATCH_KIND:
+            if _may_be_segment(record):
                 self.refresh_soon(called(record.name))
 
     async def _refresh(self, stream: str) -> float:
         """Create, update or remove a name's replica. Return the seconds until the next attempt."""
         core = self._context.core
-        snapshots = self.recent_snapshots(stream) or list(filter(marks.is_paged, core.streams.snapshots(stream)))
+        indexes = self.recent_snapshots(stream) or core.streams.snapshots(stream)
+        snapshots = list(filter(marks.is_paged, indexes))
         versions = self._live_versions(stream)
-        whole = versions[0] if versions else None
         if snapshots and await self._delete_if_expired(snapshots[0]):
             snapshots = []
         sources = self._sources(snapshots, versions)
         if not core.policy.receives_for_store():  # on a shared root, only the node that fetches changes the replica
-            return await self._build_first_file(stream, whole)
+            return HELD_SECONDS
         if sources:
-            return await self._update(stream, sources, whole)
+            return await self._update(stream, sources)
         self._obstacles.pop(stream, None)
         if note := self.files.notes.get(stream):
             if self._awaits_kept_copy(note):
                 self._stale.add(stream)
                 return TICK_SECONDS
             await self._remove(stream, to_trash=not (snapshots or versions) and self._may_be_last_copy(note))
-        return await self._build_first_file(stream, whole)
+        has_only_parts = not (indexes or versions or note)  # the first index is about to follow
+        return TICK_SECONDS if has_only_parts else HELD_SECONDS
 
     def recent_snapshots(self, stream: str) -> list[Record]:
         """Return a live file's SNAPSHOTS_TRIED newest snapshots, newest first, without reading its whole history.
@@ -238,7 +231,7 @@ class Replicas(Assembler):
         usable = (record for record in records if marks.is_paged(record) or policy.is_assembled(record))
         return [record for record in usable if not policy.was_cleaned_up(record)]
 
-    async def _update(self, stream: str, sources: list[Record], whole: Record | None) -> float:
+    async def _update(self, stream: str, sources: list[Record]) -> float:
         """Bring a replica to the newest source whose content is here. Return the seconds to the next attempt."""
         newest = sources[0]
         note = self.files.notes.get(stream)
@@ -254,12 +247,11 @@ class Replicas(Assembler):
             self._obstacles[stream] = OBSTACLES[result]
         if records and isinstance(result, NoUpdate):
             self._stale.add(stream)
-        first_file_seconds = await self._build_first_file(stream, whole)
         if records is None and not marks.is_paged(newest):
             return 0.0
         if stream not in self.files.notes:
             is_recent = age_ms(newest.hlc, self._context.now_ms()) < RECENT_SECONDS * 1000
-            return min(first_file_seconds, WANTED_SECONDS if is_recent else HELD_SECONDS)
+            return WANTED_SECONDS if is_recent else HELD_SECONDS
         return self._update_interval(newest)
 
     def _awaits_kept_copy(self, note: Note) -> bool:
@@ -359,57 +351,6 @@ class Replicas(Assembler):
         context.report(Report("info", "expired", f"{stream} {why}; all nodes delete its snapshots"))
         return True
 
-    # --- first files ---
-
-    async def _build_first_file(self, stream: str, whole: Record | None) -> float:
-        """Write the segments that have arrived into a temp file, so that the first replica is ready sooner.
-
-        The temp file is deleted if the stream has a replica, or if the remaining segments will not come or have
-        stalled. Returns the seconds until the next attempt.
-        """
-        core = self._context.core
-        now = self._context.loop.time()
-        records = [] if stream in self.files.notes else arriving(core.streams, stream, whole)
-        if not records or not self._will_receive(records):
-            if self._arrivals.pop(stream, None):
-                await self._in_thread(partial(self.files.discard_first_file, stream))
-            return HELD_SECONDS
-        arrival = self._arrivals.setdefault(stream, Arrival(now))
-        if arrival.is_given_up:
-            return HELD_SECONDS
-        large = [record for record in reversed(records) if record.size >= EARLY_BYTES_MIN]
-        segments = [record.digest for record in large if core.backlog.has_bytes(record.digest)]
-        idle_seconds = arrival.idle_seconds(segments, now)
-        if idle_seconds > STALLED_SECONDS:
-            arrival.is_given_up = True
-            await self._in_thread(partial(self.files.discard_first_file, stream))
-            return HELD_SECONDS
-        stated_size = max(map(marks.size_of, records))  # only an index states one
-        size = stated_size or sum(record.size for record in records)
-        paths = self.possible_paths(records[0])
-        can_continue = await self._in_thread(partial(self.files.extend_first_file, stream, segments, size, paths))
-        arrival.is_given_up = not can_continue
-        self._stale.add(stream)  # so that the attempt is repeated even without a new record
-        return _arrival_poll_seconds(idle_seconds)
-
-    def _will_receive(self, records: list[Record]) -> bool:
-        """Whether this node will have the content of all these records, which are newest first.
-
-        A node that wants the file fetches them all. A mere target fetches no part that has enough copies elsewhere. If
-        not, the file could never be completed here, so building it early would only waste disk space.
-        """
-        core = self._context.core
-        policy = core.policy
-        newest = records[0]
-        if not (self._is_holder([newest]) and policy.receives_for_store()):
-            return False
-        if policy.wants(newest):
-            return True
-        if not policy.is_target(newest):
-            return False
-        lacking = (record for record in records if not core.backlog.has_bytes(record.digest))
-        return not any(map(policy.enough, lacking))
-
     # --- paths ---
 
     def updater(self, records: list[Record]) -> Callable[[], Path | NoUpdate]:
@@ -499,10 +440,6 @@ def _is_file_of(place: Place, version: Record) -> bool:
     return place.digest == version.digest and not place.private and f"/{place.path}".endswith(ending)
 
 
-def _arrival_poll_seconds(idle_seconds: float) -> float:
-    """Return the pause until the next check for new segments, which grows with the time since the last one arrived."""
-    if idle_seconds < HELD_SECONDS:
-        return TICK_SECONDS
-    if idle_seconds < RECENT_SECONDS:
-        return WANTED_SECONDS
-    return HELD_SECONDS
+def _may_be_segment(record: Record) -> bool:
+    """Whether a record is a part or an index that may belong to a live file."""
+    return is_composite(record.name) and record.kind != WATCH_KIND

@@ -48,9 +48,9 @@ class Assembler(ABC):
     def _built(self) -> Collection[str]:
         """Return the streams that have a replica here."""
 
-    @abstractmethod
     def _begun(self) -> Collection[str]:
         """Return the other streams that a sweep must visit even if they have no snapshot."""
+        return ()
 
     def _known(self) -> Collection[str]:
         """Return the streams with snapshots that a sweep visits."""

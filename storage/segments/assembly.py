@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
@@ -13,19 +12,6 @@ from storage.segments.format import CHECKSUM_MASK, HASH_BYTES, SQLITE, Readable,
 
 RUN_BYTES_MAX = 1 << 20  # read and verified at once
 FORMAT_VERSIONS = slice(18, 20)  # in SQLite's header: 1 for a rollback journal, 2 for a WAL
-
-
-def runs_of(segment: Segment, pages: array[int]) -> Iterator[tuple[int, bytearray]]:
-    """Yield the verified content of a segment with these page numbers, as pairs of an offset and consecutive pages."""
-    if not pages:
-        return
-    page_bytes = segment.description.page_bytes
-    run_pages_max = RUN_BYTES_MAX // page_bytes
-    numbers = np.frombuffer(pages, np.uint32).astype(np.int64)
-    for start, end in _ranges_between(np.diff(numbers) != 1):
-        for slot in range(start, end, run_pages_max):
-            count = min(run_pages_max, end - slot)
-            yield pages[slot] * page_bytes, segment.verified(slot, count)
 
 
 def _ranges_between(is_break: np.ndarray) -> Iterator[tuple[int, int]]:
@@ -54,11 +40,9 @@ class Assembly:
 
     def __init__(self, blobs: Iterable[Readable], *, partial: bool = False) -> None:
         """Locate each page. Unless `partial`, raise SegmentError if the segments are not exactly those of the file."""
-        given = list(map(Segment, blobs))
-        if not given:
+        self._segments = sorted(map(Segment, blobs), key=lambda segment: segment.description.sequence)
+        if not self._segments:
             raise SegmentError("a snapshot has no segments")
-        self._blob_positions = sorted(range(len(given)), key=lambda position: given[position].description.sequence)
-        self._segments = [given[position] for position in self._blob_positions]
         last = self._segments[-1].description
         self.description = last
         self.size = last.size
@@ -99,23 +83,6 @@ class Assembly:
             weights = 2 * used.pages.astype(np.uint64) + 1
             total += int((first_words[used.slots] * weights).sum())
         return total & CHECKSUM_MASK
-
-    def omit(self, written: Iterable[tuple[int | None, array[int]]]) -> None:
-        """Make `runs` leave out the pages that a file already has from the right segment.
-
-        `written` has the segments that were written to the file, in that order. Each is given as its position among
-        the blobs, or None if it is not among them, and its page numbers. The first page is never left out, because
-        `runs` changes its header.
-        """
-        written_from = np.full(self.description.file_pages, -1, np.int32)  # the blob that each page last came from
-        for position, numbers in written:
-            pages = np.frombuffer(numbers, np.uint32)
-            pages_in_file = pages[pages < len(written_from)]
-            written_from[pages_in_file] = -1 if position is None else position
-        locations = self._locations
-        needed_from = np.array(self._blob_positions, np.int32)[locations.segments]
-        is_wrong = written_from[locations.pages] != needed_from
-        self._locations = locations.select(is_wrong | (locations.pages == 0))
 
     def runs(self, start: int = 0, count: int | None = None) -> Iterator[tuple[int, bytearray]]:
         """Yield the verified content in file order, as pairs of an offset and consecutive pages.

@@ -59,8 +59,8 @@ ALLOWED = {
         storage/blobstore/staging.py:7 storage/blobstore/store.py:2 storage/portable/destination.py:2
         storage/portable/shares.py:1 storage/portable/sqlite_files.py:1 storage/snapshots/packs.py:1
         node/api/handlers/get.py:1 node/backup/streams/downloads.py:1 node/backup/streams/plain_files.py:2
-        node/backup/streams/targets.py:1 node/host/atomic_files.py:2 node/live/capture.py:1 node/live/new_file.py:1
-        node/live/stored_pages.py:1 node/live/renamed.py:1
+        node/backup/streams/targets.py:1 node/host/atomic_files.py:2 node/live/capture.py:1
+        node/live/stored_pages.py:1 node/live/renamed.py:1 node/live/replica_files.py:1
         node/transports/rsync_export.py:2 node/transports/scratch.py:2
         node/watch/database_copy.py:1
     """,

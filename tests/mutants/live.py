@@ -101,22 +101,6 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LIVE,
-        "keeps the pages that a late part has written over newer ones",
-        "storage/segments/assembly.py",
-        "written_from[locations.pages] != needed_from",
-        "written_from[locations.pages] < 0",
-        "-x tests/node/live/test_first_file.py -k late",
-    ),
-    Mutant(
-        LIVE,
-        "builds a first plain file in the space that its parts need",
-        "node/live/replica_files.py",
-        "if not self._blobstore.space.can_spare(size):\n            return False",
-        "if False:\n            return False",
-        "-x tests/node/live/test_first_file.py -k abandoned",
-    ),
-    Mutant(
-        LIVE,
         "updates a plain file while a program reads it",
         "node/live/transactions.py",
         "if not _within(READERS_SECONDS, self._lock_out_readers):",

@@ -1,4 +1,4 @@
-"""Tests that a holder builds its first plain file while the parts of a snapshot arrive."""
+"""Tests that a holder builds its first plain file once a snapshot has arrived, in whatever order."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
 
 import pytest
 
@@ -40,7 +39,7 @@ class Holder:
         writer.run(f"PRAGMA journal_mode=WAL; CREATE TABLE games(moves); {FILL}")
         self.copy = Replicator(DatabaseSource(str(writer.path)), writer.path.parent)
         self.numbers: dict[Digest, int] = {}
-        self.now, self.has_space, self.written_bytes = 0.0, True, 0
+        self.has_space, self.written_bytes = True, 0
         hosts = {name: Host(name, address=f"{name}:7946") for name in ("alpha", "beta")}
         self.bench = Bench(of=Fleet("test", hosts=hosts)).boot().connect("beta")
         self.store: Any = MemoryStore(self.staging)
@@ -76,17 +75,14 @@ class Holder:
             if STREAM in self.replicas._stale:
                 self.refresh()
 
-    def refresh(self) -> None:
-        async def run() -> None:
+    def refresh(self) -> float:
+        async def run() -> float:
             in_thread = asyncio.get_running_loop().run_in_executor
-            self.context.loop = SimpleNamespace(time=lambda: self.now, run_in_executor=in_thread)
+            self.context.loop = SimpleNamespace(run_in_executor=in_thread)
             self.replicas._stale.discard(STREAM)
-            await self.replicas._refresh(STREAM)
+            return await self.replicas._refresh(STREAM)
 
-        asyncio.run(run())
-
-    def temp_bytes(self) -> int:
-        return sum(path.stat().st_size for path in self.staging.iterdir())
+        return asyncio.run(run())
 
     def has_the_snapshot(self) -> bool:
         is_equal = self.path.read_bytes() == self.copy.content() and dump_of(self.path) == self.writer.run("dump")
@@ -99,7 +95,6 @@ def holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Holder]:
         made.written_bytes += os.pwrite(fd, content, offset)
 
     monkeypatch.setattr(capture, "PART_BYTES", PART_BYTES)
-    monkeypatch.setattr(replicas, "EARLY_BYTES_MIN", 1)
     monkeypatch.setattr(plain_file, "_write", write)
     with program(tmp_path / "live.db") as writer:
         made = Holder(writer, tmp_path / "alpha")
@@ -115,15 +110,14 @@ def test_records_without_their_content_start_no_attempt(holder: Holder, monkeypa
     assert not attempts
 
 
-def test_each_part_is_written_once_as_it_arrives(holder: Holder) -> None:
+def test_the_file_is_written_once_when_its_snapshot_is_complete(holder: Holder) -> None:
     *parts, index = holder.snapshot()
-    assert len(parts) == 3
-    for count, part in enumerate(parts, 1):
-        holder.receive(part)
-        assert (holder.written_bytes, holder.path.exists()) == (count * PART_BYTES, False)
+    holder.receive(*parts)
+    assert not holder.path.exists()
+    assert holder.refresh() < replicas.WANTED_SECONDS, "the attempt for a part must not delay that for the index"
     holder.receive(index)
     assert holder.has_the_snapshot()
-    assert holder.written_bytes == holder.path.stat().st_size + 4096, "only the header's page is written again"
+    assert holder.written_bytes == holder.path.stat().st_size
 
 
 @pytest.mark.parametrize(
@@ -149,27 +143,17 @@ def test_a_late_part_does_not_undo_a_later_one(holder: Holder) -> None:
     assert holder.has_the_snapshot()
 
 
-@pytest.mark.parametrize("cause", ["space", "stall", "whole version", "damage"])
-def test_an_abandoned_temp_file_is_deleted(holder: Holder, cause: str) -> None:
+@pytest.mark.parametrize("cause", ["space", "damage"])
+def test_a_failed_attempt_leaves_no_file(holder: Holder, cause: str) -> None:
     records = holder.snapshot()
-    holder.receive(records[0])
-    assert holder.temp_bytes() == PART_BYTES
     if cause == "damage":
         blobs, digest = holder.copy.store.blobs, records[1].digest
         blobs[digest] = b"?" * 9 + blobs[digest][9:]
-        holder.receive(records[1])
-    if cause == "whole version":
-        holder.bench.told("beta", record(STREAM, 99, at_ms=NOW + 99, state=State.LIVE))
-    holder.has_space, holder.now = cause != "space", (cause == "stall") * (replicas.STALLED_SECONDS + 1)
-    holder.refresh()
+    holder.has_space = cause != "space"
+    with pytest.raises(NoSpaceError if cause == "space" else SegmentError):
+        holder.receive(*records)
+    assert not holder.path.exists()
     assert not any(holder.staging.iterdir())
-    if cause in ("space", "damage"):
-        with pytest.raises(NoSpaceError if cause == "space" else SegmentError):
-            holder.receive(*records[1:])
-        assert not holder.path.exists()
-    elif cause == "stall":
-        holder.receive(*records[1:])
-        assert holder.has_the_snapshot()
 
 
 @pytest.mark.parametrize("stays", [False, True])
@@ -186,13 +170,3 @@ def test_the_file_waits_for_a_deleted_whole_version_to_leave_its_path(holder: Ho
     holder.refresh()
     assert holder.replicas.files.notes[STREAM].path == (f"peers/{STREAM}" if stays else "peers/beta/games/live.db")
     assert holder.path.read_bytes() == (b"the whole version" if stays else holder.copy.content())
-
-
-def test_a_part_that_is_no_segment_starts_no_file(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The packs of a directory look like segments until its index arrives."""
-    part = holder.snapshot()[0]
-    holder.copy.store.blobs[part.digest] = bytes(part.size)
-    temp_file = Mock(wraps=holder.store.temp_file)
-    monkeypatch.setattr(holder.store, "temp_file", temp_file)
-    holder.receive(part)
-    temp_file.assert_not_called()

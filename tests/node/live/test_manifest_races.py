@@ -8,7 +8,6 @@ import pytest
 from node.api.handlers.removal import RemovalHandler
 from node.ipc.errors import ApiError
 from node.live import marks
-from node.live.arrivals import arriving
 from protocol.composites import Position, index_name
 from protocol.errors import Code
 from protocol.streams.view import Epoch
@@ -22,11 +21,6 @@ INDEX = Record(index_name(STREAM, Position(EPOCH, 1)), 1, "a", bytes(32), bytes(
 
 def view_with(epochs):
     return SimpleNamespace(epochs=lambda stream: epochs, snapshots=lambda stream: [INDEX], whole=lambda index: [index])
-
-
-def test_an_index_that_is_committed_between_two_reads_waits_for_the_next_refresh():
-    assert arriving(view_with({}), STREAM, None) == []
-    assert arriving(view_with({EPOCH: Epoch(EPOCH, {1: INDEX})}), STREAM, None) == [INDEX]
 
 
 @pytest.mark.parametrize("epochs", [{}, {EPOCH: Epoch(EPOCH)}], ids=["collected", "retired"])
