@@ -31,8 +31,8 @@ from storage.portable.attributes import set_mode
 from storage.portable.destination import Block, save_file
 from storage.portable.errors import DamagedError
 from storage.portable.sqlite_files import SQLITE_MAGIC
-from storage.segments.assembly import FORMAT_VERSIONS
-from storage.segments.format import CHECKSUM_MASK, SQLITE, Description, Segment, SegmentError, checksum_term, page_hash
+from storage.segments.assembly import FORMAT_VERSIONS, Selection, select_pages
+from storage.segments.format import CHECKSUM_MASK, SQLITE, Description, checksum_term, page_hash
 from storage.snapshots.index import Part
 
 CONTENT = "content"  # the file that is being assembled; each mark is named by its segment's digest
@@ -58,13 +58,7 @@ class _Ranges:
         return done
 
 
-@dataclass(slots=True)
-class _Table:
-    """A segment, with the page number of each slot. That is -1 once the page is known to be replaced."""
-
-    part: Part
-    description: Description
-    pages: np.ndarray
+_Table = Selection[_Ranges]
 
 
 def save_database(directory: Path, header: dict[str, Any], target: Path) -> dict[str, Any]:
@@ -77,7 +71,9 @@ def save_database(directory: Path, header: dict[str, Any], target: Path) -> dict
     with work_folder(target) as work:
         kept = work / "segments"
         try:
-            tables = _tables(source, [Part(bytes.fromhex(digest), size) for digest, size in header["segments"]])
+            segments = [_Ranges(source, Part(bytes.fromhex(digest), size)) for digest, size in header["segments"]]
+            with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
+                tables = select_pages(segments, map_blobs=threads.map)
 
             def write(path: Path, checks: Iterator[Block], mode: int, *, sync: bool) -> None:
                 list(checks)  # raises if the destination may not be replaced
@@ -85,42 +81,19 @@ def save_database(directory: Path, header: dict[str, Any], target: Path) -> dict
                 (kept / CONTENT).rename(path)
                 shutil.rmtree(kept)
 
-            start = SQLITE_MAGIC if tables[0].description.content == SQLITE else b""
+            start = SQLITE_MAGIC if tables[0].segment.description.content == SQLITE else b""
             save_file(target, iter([start]), header["mode"], write=write)
         except StoreError as error:
             raise CommandError(f"{source.name} cannot be read: {error}", code=error.code) from error
         finally:
             if (kept / CONTENT).exists():
                 print(f"spore: the same command continues from the files in {work}", file=sys.stderr)
-    return facts | {"size": tables[0].description.size}
-
-
-def _tables(source: Source, parts: Sequence[Part]) -> list[_Table]:
-    """Download the segments' page numbers, and decide which pages are current. The newest segment comes first."""
-
-    def table_of(part: Part) -> _Table:
-        segment = Segment(_Ranges(source, part))
-        return _Table(part, segment.description, np.frombuffer(segment.pages(), np.uint32).astype(np.int64))
-
-    with ThreadPoolExecutor(PARTS_AT_ONCE) as threads:
-        tables = sorted(threads.map(table_of, parts), key=lambda table: -table.description.sequence)
-    newest = tables[0].description
-    if any(table.description.page_bytes != newest.page_bytes for table in tables):
-        raise SegmentError("the segments of a snapshot have different page sizes")
-    if newest.file_pages > sum(len(table.pages) for table in tables):
-        raise SegmentError("a snapshot lacks pages")
-    is_taken = np.zeros(newest.file_pages + 1, bool)
-    is_taken[-1] = True  # stands for the pages beyond the file's end
-    for table in tables:
-        pages = np.minimum(table.pages, newest.file_pages)
-        table.pages[is_taken[pages]] = -1
-        is_taken[pages] = True
-    return tables
+    return facts | {"size": tables[0].segment.description.size}
 
 
 def _assemble(source: ShownSource, tables: Sequence[_Table], kept: Path, mode: int) -> str:
     """Write, verify and sync the file, and return its BLAKE3. If kept bytes are damaged, begin again."""
-    description, path = tables[0].description, kept / CONTENT
+    description, path = tables[0].segment.description, kept / CONTENT
     while True:
         is_resumed = path.exists()
         if not is_resumed:
@@ -129,7 +102,7 @@ def _assemble(source: ShownSource, tables: Sequence[_Table], kept: Path, mode: i
         require_space(kept.parent.parent, description.size - kept_bytes, source.name)
         kept.mkdir(exist_ok=True)
         with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, mode & 0o777 | 0o600), "r+b", 0) as file:
-            with source.showing(sum(table.part.size for table in tables)):
+            with source.showing(sum(table.blob.part.size for table in tables)):
                 _copy_all(source, tables, kept, file.fileno())
             if plain_hash := finish_file(file.fileno(), description):
                 set_mode(file.fileno(), os.fstat(file.fileno()).st_mode & (mode | 0o400))
@@ -145,7 +118,7 @@ def _copy_all(source: Source, tables: Sequence[_Table], kept: Path, fd: int) -> 
 
     def copy(table: _Table) -> None:
         try:
-            _copy(source, table, kept / table.part.digest.hex(), fd, failed)
+            _copy(source, table, kept / table.blob.part.digest.hex(), fd, failed)
         except BaseException:
             failed.set()
             raise
@@ -159,24 +132,27 @@ def _copy_all(source: Source, tables: Sequence[_Table], kept: Path, fd: int) -> 
 
 def _copy(source: Source, table: _Table, mark: Path, fd: int, failed: threading.Event) -> None:
     """Write a segment's current pages, from its mark on. Runs in a thread."""
-    page_bytes, slot = table.description.page_bytes, 0
+    page_bytes = table.segment.description.page_bytes
+    pages = np.full(table.segment.description.count, -1)  # by slot; -1 stands for a page that was replaced
+    pages[table.slots] = table.pages
+    slot = 0
     with suppress(FileNotFoundError):
         slot = int.from_bytes(mark.read_bytes()[:MARK_BYTES])
-    needed = np.flatnonzero(table.pages[slot:] >= 0)
+    needed = np.flatnonzero(pages[slot:] >= 0)
     if failed.is_set() or not len(needed):
         return
     end, slot = slot + int(needed[-1]) + 1, slot + int(needed[0])
     rest = b""
     with (
         open(os.open(mark, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600), "wb", 0) as marked,
-        closing(source.blocks(table.part, slot * page_bytes, end * page_bytes)) as received,
+        closing(source.blocks(table.blob.part, slot * page_bytes, end * page_bytes)) as received,
     ):
         for block in received:
             if failed.is_set():
                 return
             content = memoryview(rest + block if rest else block)
             count = len(content) // page_bytes
-            _write_pages(fd, table.pages[slot : slot + count], content, page_bytes)
+            _write_pages(fd, pages[slot : slot + count], content, page_bytes)
             rest = bytes(content[count * page_bytes :])
             slot += count
             os.pwrite(marked.fileno(), slot.to_bytes(MARK_BYTES), 0)

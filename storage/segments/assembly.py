@@ -2,16 +2,82 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 
 from storage.segments.format import CHECKSUM_MASK, HASH_BYTES, SQLITE, Readable, Segment, SegmentError
 
 RUN_BYTES_MAX = 1 << 20  # read and verified at once
+FILE_PAGES_MAX = 1 << 32  # a page number has four bytes
 FORMAT_VERSIONS = slice(18, 20)  # in SQLite's header: 1 for a rollback journal, 2 for a WAL
+
+
+Blob = TypeVar("Blob", bound=Readable)
+
+
+class Selection(NamedTuple, Generic[Blob]):
+    """The pages that a snapshot takes from one segment, in file order, and their slots in that segment."""
+
+    blob: Blob
+    segment: Segment
+    pages: np.ndarray
+    slots: np.ndarray
+
+
+def select_pages(
+    blobs: Iterable[Blob], *, partial: bool = False, map_blobs: Callable[..., Iterable[Any]] = map
+) -> list[Selection[Blob]]:
+    """Find each page of a snapshot in the last segment that has it. The newest segment comes first in the result.
+
+    Raises SegmentError if the segments do not fit together, or if they have too few pages and `partial` is not set.
+    `map_blobs` may be the `map` of a thread pool, which reads remote segments in parallel.
+    """
+    selections: list[Selection[Blob]] = sorted(
+        map_blobs(_all_pages, blobs), key=lambda each: each.segment.description.sequence
+    )[::-1]
+    if not selections:
+        raise SegmentError("a snapshot has no segments")
+    newest = selections[0].segment.description
+    stored_pages = sum(each.pages.size for each in selections)
+    if not partial and newest.file_pages > stored_pages:
+        raise SegmentError("a snapshot lacks pages")
+    file_pages = min(newest.file_pages, FILE_PAGES_MAX)
+    is_taken = np.zeros(file_pages, bool)
+    for number, (blob, segment, pages, slots) in enumerate(selections):
+        if segment.description.page_bytes != newest.page_bytes:
+            raise SegmentError("the segments of a snapshot have different page sizes")
+        in_file = pages[pages < file_pages]  # the file may have shrunk since; this only cuts off the end
+        current = np.flatnonzero(~is_taken[in_file])
+        is_taken[in_file] = True
+        selections[number] = Selection(blob, segment, pages[current], slots[current])
+    return selections
+
+
+def _all_pages(blob: Blob) -> Selection[Blob]:
+    """Read a segment's page numbers, and select the last slot of each page."""
+    segment = Segment(blob)
+    numbers = np.frombuffer(segment.pages(), np.uint32)
+    # `unique` returns the first occurrence of each page, so it searches from the end.
+    pages, distance_from_end = np.unique(numbers[::-1], return_index=True)
+    slots = numbers.size - 1 - distance_from_end
+    return Selection(blob, segment, pages, slots.astype(np.uint32))
+
+
+def _checksum(selections: Iterable[Selection[Readable]]) -> int:
+    """Compute a file's checksum from the stored hashes of its pages, without reading their content.
+
+    It is the sum of `format.checksum_term` over all pages, so a missing or foreign segment changes it.
+    """
+    total = 0
+    for _, segment, pages, slots in selections:
+        hash_words = np.frombuffer(segment.hashes(0, segment.description.count), "<u8")
+        first_words = hash_words[:: HASH_BYTES // 8]
+        weights = 2 * pages.astype(np.uint64) + 1
+        total += int((first_words[slots] * weights).sum())
+    return total & CHECKSUM_MASK
 
 
 def _ranges_between(is_break: np.ndarray) -> Iterator[tuple[int, int]]:
@@ -24,7 +90,7 @@ class _Locations(NamedTuple):
     """Where the newest version of each page is stored. The arrays have one item per page, in file order."""
 
     pages: np.ndarray
-    segments: np.ndarray  # as positions in the order of their sequence numbers
+    segments: np.ndarray  # as positions, with the newest segment first
     slots: np.ndarray
 
     def select(self, which: np.ndarray | slice) -> _Locations:
@@ -40,49 +106,17 @@ class Assembly:
 
     def __init__(self, blobs: Iterable[Readable], *, partial: bool = False) -> None:
         """Locate each page. Unless `partial`, raise SegmentError if the segments are not exactly those of the file."""
-        self._segments = sorted(map(Segment, blobs), key=lambda segment: segment.description.sequence)
-        if not self._segments:
-            raise SegmentError("a snapshot has no segments")
-        last = self._segments[-1].description
+        selections = select_pages(blobs, partial=partial)
+        last = selections[0].segment.description
         self.description = last
         self.size = last.size
-        if any(segment.description.page_bytes != last.page_bytes for segment in self._segments):
-            raise SegmentError("the segments of a snapshot have different page sizes")
-        stored_pages = sum(segment.description.count for segment in self._segments)
-        if not partial and last.file_pages > stored_pages:
-            raise SegmentError("a snapshot lacks pages")
-        self._locations = self._locate_newest_pages()
-        if not partial and (len(self._locations.pages) != last.file_pages or self._checksum() != last.checksum):
+        _, self._segments, pages, slots = zip(*selections, strict=True)
+        positions = np.arange(len(selections), dtype=np.uint16)
+        segments = np.repeat(positions, [each.size for each in pages])
+        by_segment = _Locations(np.concatenate(pages), segments, np.concatenate(slots))
+        self._locations = by_segment.select(np.argsort(by_segment.pages, kind="stable"))
+        if not partial and (by_segment.pages.size != last.file_pages or _checksum(selections) != last.checksum):
             raise SegmentError("the segments of a snapshot do not match its checksum")
-
-    def _locate_newest_pages(self) -> _Locations:
-        """Find each page of the file in the last segment that has it."""
-        pages_by_segment = [np.frombuffer(segment.pages(), np.uint32) for segment in self._segments]
-        segment_starts = np.cumsum([0, *map(len, pages_by_segment)])
-        all_pages = np.concatenate(pages_by_segment)
-        # `unique` returns the first occurrence of each page, so it searches from the end.
-        pages, distance_from_end = np.unique(all_pages[::-1], return_index=True)
-        is_in_file = pages < self.description.file_pages  # the file has shrunk since the others were written
-        positions = len(all_pages) - 1 - distance_from_end[is_in_file]
-        segments = np.searchsorted(segment_starts, positions, side="right") - 1
-        slots = positions - segment_starts[segments]
-        return _Locations(pages[is_in_file], segments.astype(np.uint16), slots.astype(np.uint32))
-
-    def _checksum(self) -> int:
-        """Compute the file's checksum from the stored hashes of its pages, without reading their content.
-
-        It is the sum of `format.checksum_term` over all pages, so a missing or foreign segment changes it.
-        """
-        by_segment = np.argsort(self._locations.segments, kind="stable")
-        bounds = np.searchsorted(self._locations.segments[by_segment], np.arange(len(self._segments) + 1))
-        total = 0
-        for number, segment in enumerate(self._segments):
-            used = self._locations.select(by_segment[bounds[number] : bounds[number + 1]])
-            hash_words = np.frombuffer(segment.hashes(0, segment.description.count), "<u8")
-            first_words = hash_words[:: HASH_BYTES // 8]
-            weights = 2 * used.pages.astype(np.uint64) + 1
-            total += int((first_words[used.slots] * weights).sum())
-        return total & CHECKSUM_MASK
 
     def runs(self, start: int = 0, count: int | None = None) -> Iterator[tuple[int, bytearray]]:
         """Yield the verified content in file order, as pairs of an offset and consecutive pages.

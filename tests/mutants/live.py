@@ -95,8 +95,8 @@ LIVE_MUTANTS: tuple[Mutant, ...] = (
         LIVE,
         "assembles a snapshot that lacks a segment",
         "storage/segments/assembly.py",
-        "len(self._locations.pages) != last.file_pages or self._checksum() != last.checksum",
-        "len(self._locations.pages) != last.file_pages",
+        " or _checksum(selections) != last.checksum",
+        "",
         f"{SEGMENTS} -k lacks",
     ),
     Mutant(
