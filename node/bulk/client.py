@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from node.bulk.breakers import P2P_HTTP, CircuitBreakers
 from node.bulk.http1 import BULK_ALPN, MESSAGE_BYTES_MAX, BadHeadError, Head, read_head, request_head
@@ -29,6 +29,8 @@ CONNECT_SECONDS = 5.0  # three SYNs; membership decides whether a silent host is
 KEPT_PER_PEER_MAX = 12  # as many as one download uses; dialling again costs two round trips
 KEPT_MAX = 64  # idle connections to all peers together
 KEPT_SECONDS_SPARE = 5.0  # an idle connection is not reused this close to the peer's idle timeout
+
+Result = TypeVar("Result")
 
 _ADDRESS = re.compile(r"\[?([^\[\]]+)\]?:(\d{1,5})")
 
@@ -181,6 +183,29 @@ class Connections:
             self.drop(connection, job)
             raise
         return connection
+
+    def request(
+        self,
+        connection: Connection,
+        job: Job,
+        ask: Callable[[Connection], Result],
+        keep: Callable[[Connection, Job], None] | None = None,
+    ) -> Result:
+        """Run `ask` on a connection from `take`, and again on a new one if the peer had closed it while it was idle.
+
+        A success is recorded, and the connection is passed to `keep` or returned to the pool. After an exception the
+        connection is closed, and the caller records the result.
+        """
+        try:
+            result = ask(connection)
+        except BaseException as error:
+            self.drop(connection, job)
+            if connection.reused and isinstance(error, StreamBrokenError):
+                return self.request(self.take(connection.peer, job, fresh=True), job, ask, keep)
+            raise
+        self.succeeded(connection.peer)
+        (keep or self.give_back)(connection, job)
+        return result
 
     def give_back(self, connection: Connection, job: Job) -> None:
         """Return a connection to the pool. Its last response must have been read completely."""

@@ -13,11 +13,18 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
-from node.bulk.client import CircuitOpenError, Connection, Connections, Job
+from node.bulk.client import Connection, Connections, Job
 from node.bulk.compression import ACCEPTED
 from node.bulk.inbox import payload_bytes
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailedError, get_leaves, require
+from node.bulk.range_reader import (
+    RUN_CHUNKS,
+    SOURCE_ERRORS,
+    RunReader,
+    get_leaves,
+    report_failure,
+    require,
+)
 from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -171,42 +178,20 @@ class Fetcher:
     def _ask(self, source: NodeId, question: Callable[[Connection], None]) -> bool:
         """Run a request against a source. On failure, record the reason and return False.
 
-        Retries once on a new connection, because the peer may have closed an idle one. Raises local disk errors, and
-        StreamBrokenError if the fetch was cancelled.
+        Raises local disk errors, and StreamBrokenError if the fetch was cancelled.
         """
-        for fresh in (False, True):
-            self._meter.enter(CONNECTING)
-            connection, kept = None, False
-            try:
-                connection = self._connections.take(source, self._job, fresh)
-                self._meter.enter(NETWORK)
-                question(connection)
-                kept = True
-                self._connections.succeeded(source)
-                return True
-            except (WrongBytesError, BadDataError) as error:
-                self._report_wrong_bytes(source, sentence_of(error))
-                self._connections.failed(source, error)
-                return False
-            except (SourceFailedError, CircuitOpenError) as error:
-                self._note(sentence_of(error))
-                if connection is not None:
-                    self._connections.succeeded(source)
-                return False
-            except StreamBrokenError as error:
+        self._meter.enter(CONNECTING)
+        try:
+            connection = self._connections.take(source, self._job)
+            self._meter.enter(NETWORK)
+            self._connections.request(connection, self._job, question)
+        except SOURCE_ERRORS as error:
+            if isinstance(error, StreamBrokenError):
                 self._job.raise_if_cancelled()
-                if fresh or connection is None or not connection.reused:
-                    self._note(sentence_of(error))
-                    self._connections.failed(source, error)
-                    return False
-            finally:
-                if connection is not None:
-                    (self._connections.give_back if kept else self._connections.drop)(connection, self._job)
-        return False
-
-    def _report_wrong_bytes(self, source: NodeId, message: str) -> None:
-        self._on_wrong_bytes(source, self._record.digest, message)
-        self._note(message)
+            report_failure(self._connections, self._on_wrong_bytes, source, self._record, error)
+            self._note(sentence_of(error))
+            return False
+        return True
 
     def _note(self, message: str) -> None:
         with self._lock:

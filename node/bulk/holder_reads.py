@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from node.bulk.client import CircuitOpenError, Connection, Connections, Job
+from node.bulk.client import Connection, Connections, Job
 from node.bulk.compression import ACCEPTED
 from node.bulk.http1 import HASH_ONLY_HEADER, BadHeadError, Body, Head
-from node.bulk.range_reader import BadDataError, SourceFailedError, get_leaves, require
+from node.bulk.range_reader import SOURCE_ERRORS, SourceFailedError, get_leaves, report_failure, require
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, list_matches, root_digest
 from protocol.links.ranges import Span
@@ -160,7 +160,7 @@ class HolderReads:
                     sample = (time.monotonic() - began) / size / max(sharing, holder.busy)
                     holder.seconds_per_byte = (sample + (holder.seconds_per_byte or sample)) / 2
                 return node, result
-            except (StreamBrokenError, SourceFailedError, WrongBytesError) as error:
+            except SOURCE_ERRORS as error:
                 self._failed(node, holder, record, error)
             finally:
                 with self._lock:
@@ -169,25 +169,20 @@ class HolderReads:
     def _request(
         self, node: NodeId, holder: _Holder, get: Callable[[Connection], Result], fresh: bool = False
     ) -> Result:
-        """Run `get` on an idle connection, and again on a new one if the holder had closed that."""
+        """Run `get` on a connection that this reader has kept, or else on one from the pool."""
         with self._lock:
             idle = holder.idle.pop() if holder.idle and not fresh else None
         connection = idle or self._connections.take(node, holder.job, fresh)
-        try:
-            result = get(connection)
-        except BaseException as error:
-            self._connections.drop(connection, holder.job)
-            if connection.reused and isinstance(error, StreamBrokenError):
-                return self._request(node, holder, get, fresh=True)
-            raise
+        return self._connections.request(connection, holder.job, get, self._keep)
+
+    def _keep(self, connection: Connection, job: Job) -> None:
+        """Keep a connection for this reader's next request, or return it to the pool."""
         with self._lock:
             if self.keeps_connections and not self._is_closed:
                 connection.reused = True
-                holder.idle.append(connection)
+                self._holders[connection.peer].idle.append(connection)
             else:
-                self._connections.give_back(connection, holder.job)
-        self._connections.succeeded(node)
-        return result
+                self._connections.give_back(connection, job)
 
     def _failed(self, node: NodeId, holder: _Holder, record: Record, error: Exception) -> None:
         with self._lock:
@@ -198,13 +193,7 @@ class HolderReads:
             holder.lacks.add(record.digest)
             if isinstance(error, StreamBrokenError):
                 holder.job.cancel(why)
-        is_wrong = isinstance(error, WrongBytesError | BadDataError)
-        if is_wrong:
-            self._on_wrong_bytes(node, record.digest, why)
-        if isinstance(error, SourceFailedError) and not is_wrong:
-            self._connections.succeeded(node)
-        elif not isinstance(error, CircuitOpenError):
-            self._connections.failed(node, error)
+        report_failure(self._connections, self._on_wrong_bytes, node, record, error)
 
     def _leaves(self, record: Record, holders: Collection[NodeId]) -> Leaves:
         with self._lock:

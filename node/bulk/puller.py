@@ -11,9 +11,17 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 
-from node.bulk.client import CircuitOpenError, Connection, Connections, Job, UnreachableError
+from node.bulk.client import Connection, Connections, Job, UnreachableError
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailedError, get_leaves
+from node.bulk.range_reader import (
+    RUN_CHUNKS,
+    SOURCE_ERRORS,
+    BadDataError,
+    RunReader,
+    SourceFailedError,
+    get_leaves,
+    report_failure,
+)
 from node.bulk.receiver import WrongBytesHook
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
@@ -23,7 +31,7 @@ from protocol.effects import Pull, Report
 from protocol.events import Pulled
 from protocol.values import ChunkRange, NodeId, Record
 from storage.blobstore.partials import Partial
-from storage.errors import StoreError, WrongBytesError
+from storage.errors import StoreError
 
 THREADS = 24  # two swarms at full speed (ASKS_MAX in protocol/transfers/swarm.py); each thread holds 1 MiB
 HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without it, moved files are downloaded again
@@ -176,35 +184,25 @@ class Puller:
                 partial.close()
 
     def _pull(self, task: _Task) -> Pulled:
-        """Download one chunk range over a pooled connection, retrying on a new one if the peer had closed it."""
+        """Download one chunk range over a pooled connection. Raises local disk errors."""
         source, number = task.effect.source, task.effect.number
-        for fresh in (False, True):
-            connection, kept = None, False
+
+        def ask(connection: Connection) -> Pulled:
             try:
-                connection = self._connections.take(source, task.job, fresh)
                 missing = self._run(task, connection)
-                kept = True
-                self._connections.succeeded(source)
-                return Pulled(number, missing=missing, round_trip_ms=self._connections.round_trips.ms_to(source))
-            except (WrongBytesError, BadDataError) as error:
-                self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(error))
-                self._connections.failed(source, error)
-                return Pulled(number, sentence_of(error), lied=True)
-            except SourceFailedError as error:
-                kept = True
-                self._connections.succeeded(source)
-                return Pulled(number, sentence_of(error))
-            except CircuitOpenError as error:
-                return Pulled(number, sentence_of(error), unreached=True)
-            except StreamBrokenError as error:
-                if fresh or connection is None or not connection.reused or task.job.cancelled:
-                    if not task.job.cancelled:
-                        self._connections.failed(source, error)
-                    return Pulled(number, sentence_of(error), unreached=isinstance(error, UnreachableError))
-            finally:
-                if connection is not None:
-                    (self._connections.give_back if kept else self._connections.drop)(connection, task.job)
-        raise AssertionError("a fresh connection returns or raises")
+            except BadDataError:
+                raise
+            except SourceFailedError as refusal:  # the source may have the chunks soon, so its connection stays open
+                return Pulled(number, sentence_of(refusal))
+            return Pulled(number, missing=missing, round_trip_ms=self._connections.round_trips.ms_to(source))
+
+        try:
+            return self._connections.request(self._connections.take(source, task.job), task.job, ask)
+        except SOURCE_ERRORS as error:
+            lied = False
+            if not (task.job.cancelled and isinstance(error, StreamBrokenError)):
+                lied = report_failure(self._connections, self._on_wrong_bytes, source, task.effect.record, error)
+            return Pulled(number, sentence_of(error), lied=lied, unreached=isinstance(error, UnreachableError))
 
     def _run(self, task: _Task, connection: Connection) -> tuple[ChunkRange, ...] | None:
         """Download the chunk hashes if necessary, then the missing chunks of the task's range.

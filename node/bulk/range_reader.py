@@ -13,12 +13,13 @@ import time
 from collections.abc import Callable, Sequence
 
 from node.bulk.block_delta import Delta, NoDeltaError
-from node.bulk.client import Connection, Job
+from node.bulk.client import CircuitOpenError, Connection, Connections, Job
 from node.bulk.compression import ACCEPTED
 from node.bulk.http1 import BadHeadError, Body, ChunkedBody, Head, body_of
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
+from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.xor_delta import Refusal, XorDeltaReader, request_xor_delta
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
 from protocol.errors import Code, SporeError
@@ -46,6 +47,27 @@ class BadDataError(SourceFailedError):
     """The source announced a size or range that does not match the record."""
 
     code = Code.CHECKSUM_MISMATCH
+
+
+SOURCE_ERRORS = (StreamBrokenError, SourceFailedError, WrongBytesError)  # after these, another source may succeed
+
+
+def report_failure(
+    connections: Connections,
+    on_wrong_bytes: Callable[[NodeId, Digest, str], None],
+    source: NodeId,
+    record: Record,
+    error: Exception,
+) -> bool:
+    """Record one of SOURCE_ERRORS in the source's circuit breaker. Return whether the source sent wrong bytes."""
+    is_wrong = isinstance(error, WrongBytesError | BadDataError)
+    if is_wrong:
+        on_wrong_bytes(source, record.digest, sentence_of(error))
+    if isinstance(error, SourceFailedError) and not is_wrong:
+        connections.succeeded(source)  # a refusal shows that the connection works
+    elif not isinstance(error, CircuitOpenError):
+        connections.failed(source, error)
+    return is_wrong
 
 
 class RunReader:

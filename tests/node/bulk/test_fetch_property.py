@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 
 from node.bulk.block_delta import _RUN, hints_length, runs_length
 from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import CircuitOpenError, Job
+from node.bulk.client import CircuitOpenError, Connections, Job
 from node.bulk.fetcher import Fetcher
 from node.bulk.http1 import Head
 from node.bulk.progress import Meter
@@ -165,6 +165,8 @@ class FakeConnections:
     breakers: CircuitBreakers
     streams: int
     speeds: Speeds = field(default_factory=Speeds)
+
+    request = Connections.request
 
     def take(self, peer: str, job: Job, fresh: bool = False) -> Any:
         job.raise_if_cancelled()
