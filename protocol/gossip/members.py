@@ -22,7 +22,7 @@ from protocol.gossip.guest_view import GuestView
 from protocol.messages import Hello
 from protocol.placement.ranking import CandidateTable, PlacementCandidates, candidate_of, candidate_table
 from protocol.scope import is_guest
-from protocol.swim.claims import Changed, Claim, NeedSession, Output, Say, Standing, Twin, Verdict, Wake
+from protocol.swim.claims import Changed, Claim, NeedSession, Output, SendMessage, Standing, Twin, Verdict, Wake
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.machine import Swim
 from protocol.swim.rings import Rings
@@ -285,7 +285,7 @@ class Membership:
 
     def beyond(self) -> Sequence[NodeId]:
         """Return the second live node on each gossip ring, which misses an update if the first has just died."""
-        return self.swim.beyond()
+        return self.swim.second_neighbours()
 
     def standing(self, node: NodeId) -> Standing:
         """Return a node's SWIM state in our view. An unknown node counts as dead."""
@@ -500,7 +500,7 @@ class Membership:
     def goodbye(self, peer: NodeId) -> None:
         """Mark a peer as having left, so that it stops being a placement target at once."""
         entry = self.swim.view.get(peer)
-        if entry is not None and entry.lives:
+        if entry is not None and entry.is_alive:
             left = Claim(peer, Standing.LEFT, entry.incarnation, entry.instance)
             self._follow(self.swim.on_claims((left,), self.ctx.now_ms))
 
@@ -566,7 +566,7 @@ class Membership:
         self._follow(self.swim.tick(self.ctx.now_ms))
         if self._trouble_since_ms and self.ctx.now_ms - self._trouble_since_ms >= STORE_FAILED_MS:
             self.state(capacity_bytes=FAILED_STORE[0], used_bytes=FAILED_STORE[1])
-        kept = dict.fromkeys(self.swim.kept())
+        kept = dict.fromkeys(self.swim.session_peers())
         for node in [node for node in self.sessions if node not in kept]:
             if self.ctx.now_ms - self.peers[node].used_ms >= UNUSED_MS:
                 self.ctx.emit(Hangup(node, "the session is idle and not needed for gossip"))
@@ -577,7 +577,7 @@ class Membership:
     def _follow(self, outputs: Iterable[Output]) -> None:
         for output in outputs:
             match output:
-                case Say():
+                case SendMessage():
                     self.ctx.send(output.peer, output.message)
                 case NeedSession():
                     self._dial(output.node)
@@ -650,7 +650,7 @@ class Membership:
 
     def _enrol(self) -> None:
         own = () if self.ctx.node in self.ctx.fleet.hosts else ((self.ctx.node, self.own.domain),)
-        self.swim.enrol(Rings.build((*self.ctx.fleet.places, *own, *sorted(self._unlisted.items()))))
+        self.swim.set_rings(Rings.build((*self.ctx.fleet.places, *own, *sorted(self._unlisted.items()))))
 
     def _live_stores(self) -> frozenset[StoreId]:
         if self._stores is None:

@@ -386,7 +386,7 @@ class Gateway:
 
     def _claims(self) -> dict[NodeId, Claim]:
         swim = self.members.swim
-        claims = filter(None, map(swim.swim_state.claim, (self.ctx.node, *swim.view.nodes())))
+        claims = filter(None, map(swim.state.claim, (self.ctx.node, *swim.view.nodes())))
         return {claim.node: claim for claim in claims}
 
     def _send_claims(self, guest: Guest, claims: Iterable[Claim]) -> None:

@@ -144,7 +144,7 @@ def _knows_the_members(view: StreamView, known: Collection[NodeId]) -> bool:
     if issuers == [ctx.node] or any(node in issuers for node in peers):
         return True
     is_guest = ctx.scope is not None  # it has the rows from the member that admitted it
-    has_dialled_all = members.swim.swim_state.lived_ms >= DIALLING_MS
+    has_dialled_all = members.swim.state.running_ms >= DIALLING_MS
     return (is_guest or has_dialled_all) and any(not members.is_ephemeral(node) for node in peers)
 
 

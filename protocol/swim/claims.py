@@ -1,7 +1,10 @@
 """Claims (SWIM's membership updates), the messages that carry them, and the outputs of `Swim`.
 
-Claims about one node are ordered by (incarnation, state, instance). The greater one wins regardless of sender and
-arrival order, so all nodes that receive the same claims agree. Only a node itself raises its incarnation.
+Claims arrive late, repeatedly and out of order, and all nodes must still agree. Claims about one node are therefore
+ordered by (incarnation, state, instance), and the greater claim wins regardless of its sender.
+
+An *incarnation* is a counter that only the node itself raises, to override earlier claims about it. An *instance* is
+the random id of one run of the agent. It distinguishes two machines that run under one name.
 
 | message | sent by | answered by |
 |---|---|---|
@@ -27,6 +30,7 @@ PIGGYBACK_MAX = 8  # claims carried by a probe: with 50 bytes each they fit the 
 PROBE_CLAIMS_MAX: int = PIGGYBACK_MAX + 1  # one more, about the receiver or the sender itself
 PAGE_CLAIMS_MAX = 500  # claims per message: about 25 kB, under a millisecond of CPU on either side
 BUCKETS = 64  # a single difference among 10,000 nodes exchanges 156 claims a side, not 10,000
+NO_PEER: NodeId = ""  # the sender of a claim that this node has concluded itself
 
 
 class Standing(enum.IntEnum):
@@ -40,48 +44,45 @@ class Standing(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A membership update. `instance` tells apart two machines with one identity (0: unknown).
+    """A membership update: the statement that a node had a state at an incarnation."""
 
-    `by` is set only in suspicions, and names the node that got no answer. Different accusers confirm each other.
-    """
-
-    node: NodeId
-    standing: Standing
-    incarnation: int
-    instance: int = 0
-    by: NodeId = ""
+    node: NodeId  # the subject of the claim
+    standing: Standing  # the subject's state
+    incarnation: int  # the subject's incarnation to which the state applies
+    instance: int = 0  # the subject's instance, or 0 if it is unknown
+    by: NodeId = ""  # the accuser in a suspicion, else empty; different accusers confirm each other
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """A direct probe. The `Ack` repeats `number`."""
+    """A direct probe."""
 
-    number: int
-    claims: tuple[Claim, ...] = ()
+    number: int  # the sender's sequence number, which the `Ack` repeats
+    claims: tuple[Claim, ...] = ()  # any accusation against the receiver, and piggybacked updates
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """Answers the `Ping` or `PingRequest` with this number: the probed node is alive."""
+    """Confirms that the probed node is alive."""
 
-    number: int
-    claims: tuple[Claim, ...] = ()
+    number: int  # the sequence number of the `Ping` or `PingRequest`
+    claims: tuple[Claim, ...] = ()  # any refutation by the probed node, and piggybacked updates
 
 
 @dataclass(frozen=True, slots=True)
 class PingRequest:
-    """Asks a helper to probe `target`, and to include `claims` about the target in its `Ping`."""
+    """Asks a helper to probe a node that has not answered the sender."""
 
-    number: int
-    target: NodeId
-    claims: tuple[Claim, ...] = ()
+    number: int  # the sender's sequence number, which the `Ack` or `Nack` repeats
+    target: NodeId  # the node to probe
+    claims: tuple[Claim, ...] = ()  # any accusation against the target, which the helper adds to its `Ping`
 
 
 @dataclass(frozen=True, slots=True)
 class Nack:
     """A node asked to probe indirectly got no answer either, which shows that the requester is not cut off."""
 
-    number: int
+    number: int  # the sequence number of the `PingRequest`
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,31 +101,31 @@ class Questions:
 
 @dataclass(frozen=True, slots=True)
 class ViewChecksum:
-    """The XOR of 64-bit hashes of all nodes that the sender believes to be alive."""
+    """Begins a comparison of two views."""
 
-    fold: int
+    fold: int  # the XOR of 64-bit hashes of all nodes that the sender believes to be alive
 
 
 @dataclass(frozen=True, slots=True)
 class ViewBuckets:
-    """The checksums of the sender's membership view, one per hash bucket of nodes."""
+    """Answers a `ViewChecksum` that differs from the sender's."""
 
-    folds: tuple[int, ...]
+    folds: tuple[int, ...]  # the checksum of each hash bucket of the sender's view
 
 
 @dataclass(frozen=True, slots=True)
 class ViewPage:
-    """The sender's membership updates for the buckets that differ. `wanted` requests buckets in return."""
+    """Carries the part of the sender's view in which two views differ."""
 
-    claims: tuple[Claim, ...]
-    wanted: tuple[int, ...] = ()
+    claims: tuple[Claim, ...]  # the claims about the nodes in the differing buckets
+    wanted: tuple[int, ...] = ()  # the buckets that the receiver should send in return
 
 
 Message = Ping | Ack | PingRequest | Nack | Claims | Questions | ViewChecksum | ViewBuckets | ViewPage
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class SendMessage:
     """Send a message over the open session with `peer`."""
 
     peer: NodeId
@@ -136,27 +137,27 @@ class NeedSession:
     """Dial `node`. This is repeated each tick while the session is missing, so the dialler needs its own backoff."""
 
     node: NodeId
-    why: str
+    why: str  # the purpose of the session
 
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """A node's state has changed. `old` is None for a new node, and `new` is None for a reaped one."""
+    """A node's state has changed in our view."""
 
     node: NodeId
-    old: Standing | None
-    new: Standing | None
-    incarnation: int
-    why: str
+    old: Standing | None  # None if the node was unknown
+    new: Standing | None  # None if the node was reaped from the view
+    incarnation: int  # the node's incarnation after the change
+    why: str  # the cause, for the log
 
 
 @dataclass(frozen=True, slots=True)
 class Twin:
-    """Another machine runs with this node's identity. If `yields` is set, this machine must stop now."""
+    """Another machine runs with this node's identity."""
 
-    instance: int
-    yields: bool
-    why: str
+    instance: int  # the other machine's instance
+    yields: bool  # whether this machine must stop now
+    why: str  # the error message, with a remedy
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,9 +165,9 @@ class Verdict:
     """The decision whether a second instance of a connected peer is admitted, and if not, why."""
 
     peer: NodeId
-    instance: int
+    instance: int  # the instance that wants to connect
     admitted: bool
-    why: str = ""
+    why: str = ""  # the reason for a rejection; empty if the instance is admitted
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +177,7 @@ class Wake:
     at_ms: int
 
 
-Output = Say | NeedSession | Changed | Twin | Verdict | Wake
+Output = SendMessage | NeedSession | Changed | Twin | Verdict | Wake
 
 
 def first_incarnation(boot: int) -> int:

@@ -1,12 +1,12 @@
 """Refutes claims about this node, and detects twins: other machines that run with its identity.
 
-A claim that outranks our own is refuted by raising our incarnation above it. The incarnation never falls, because its
-upper bits are the boot number, which is persisted before use. A node restored from an old snapshot has a lower boot
-number than its peers remember, and raises its incarnation above their claim.
+Peers may wrongly believe that this node is suspect or dead. The node refutes such a claim by raising its incarnation
+above the claim's. A restart also raises the incarnation, because its upper bits are the persisted boot number.
 
-One claim cannot tell such a stale memory from a live twin. We therefore raise our incarnation by `RIVAL_STEP`. If the
-same instance is then claimed above that, a running machine must have raised it. The younger twin stops; the older one
-logs an error and keeps the higher incarnation.
+A claim may also say that another instance, a *rival*, is alive under our name. Either this node was restored from an
+old disk image and its peers remember a later run, or a twin is running. One claim cannot distinguish these cases, so
+the node raises its incarnation by `RIVAL_STEP`. If the rival's incarnation then rises too, the rival is running. A twin
+that has just started stops. An older twin logs an error and raises its incarnation again.
 
 A higher boot number does not decide between a clone and its original, because a clone has one after its first restart.
 """
@@ -28,72 +28,85 @@ CLONE_ADVICE = (
 
 
 class Incarnation:
-    __slots__ = ("_contested", "_contested_ms", "_dissemination", "_rivals", "swim_state", "yielded")
+    """Raises this node's incarnation in response to claims about it."""
 
-    def __init__(self, swim_state: SwimState, dissemination: Dissemination) -> None:
-        self.swim_state = swim_state
-        self.yielded = False
+    __slots__ = ("_contested_ms", "_deferred_claim", "_dissemination", "_rivals", "state", "yielded")
+
+    def __init__(self, state: SwimState, dissemination: Dissemination) -> None:
+        self.state = state
+        self.yielded = False  # whether this machine must stop in favour of an older twin
         self._dissemination = dissemination
-        self._rivals: dict[int, int] = {}  # by instance: the incarnation that we have outbid
-        self._contested: Claim | None = None
-        self._contested_ms = -CONTEST_MS
+        self._rivals: dict[int, int] = {}  # the incarnation of each rival instance that we last outbid
+        self._deferred_claim: Claim | None = None  # a twin's claim that waits for `CONTEST_MS` to pass
+        self._contested_ms = -CONTEST_MS  # when we last outbid a running twin
 
     def on_claim(self, claim: Claim, peer: str) -> None:
-        swim_state = self.swim_state
-        if swim_state.leaving or self.yielded:
+        """Handle a claim about this node that `peer` has sent."""
+        state = self.state
+        if state.leaving or self.yielded:
             return
-        if claim.incarnation < swim_state.incarnation:
-            self._dissemination.tell(peer, (swim_state.node,))  # the peer's claim is outdated
+        if claim.incarnation < state.incarnation:
+            self._dissemination.send_claims(peer, (state.node,))  # the peer's claim is outdated
         elif claim.standing is not Standing.ALIVE:
             self._refute(claim, peer)
-        elif claim.instance not in (0, swim_state.instance):
-            self._rival(claim)
-        elif claim.incarnation > swim_state.incarnation:
-            self._raise(claim.incarnation + 1, urgent=True)
+        elif claim.instance not in (0, state.instance):
+            self._on_rival(claim)
+        elif claim.incarnation > state.incarnation:
+            self._announce(claim.incarnation + 1, urgent=True)
 
     def _refute(self, claim: Claim, peer: str) -> None:
         """Refute a claim that we are suspect or dead, and lengthen our timeouts, since we may have been slow."""
+        state = self.state
         suspected = claim.standing is Standing.SUSPECT
-        self.swim_state.worsen()
-        self._raise(claim.incarnation + 1, urgent=not suspected)
-        rings, lives = self.swim_state.rings, self.swim_state.lives
-        hearers = dict.fromkeys((peer, claim.by, *(rings.probers(self.swim_state.node, lives) if suspected else ())))
-        for hearer in hearers:
-            self._dissemination.tell(hearer, (self.swim_state.node,))
+        state.worsen_health()
+        # A death was flooded, so its refutation is urgent for all nodes. Only a few nodes know of a suspicion.
+        self._announce(claim.incarnation + 1, urgent=not suspected)
+        recipients = [peer, claim.by]
+        if suspected:
+            recipients += state.rings.probers(state.node, state.is_alive)
+        for recipient in dict.fromkeys(recipients):
+            self._dissemination.send_claims(recipient, (state.node,))
 
-    def _rival(self, claim: Claim) -> None:
-        seen = self._rivals.get(claim.instance)
-        if seen is None or claim.incarnation <= seen:
-            self._raise_above(claim)
+    def _on_rival(self, claim: Claim) -> None:
+        """Handle a claim that another instance is alive under our name."""
+        outbid_incarnation = self._rivals.get(claim.instance)
+        if outbid_incarnation is None or claim.incarnation <= outbid_incarnation:
+            self._outbid(claim)
             return
-        why = f"another machine runs as {self.swim_state.node}: its disk or its identity was copied"
-        if self.swim_state.lived_ms < YOUNG_MS:
+        # The rival has raised its incarnation since we outbid it, so it is running.
+        why = f"another machine runs as {self.state.node}: its disk or its identity was copied"
+        if self.state.running_ms < YOUNG_MS:
             self.yielded = True
             why = f"{why}; this one is the younger and must stop. {CLONE_ADVICE}"
-            self.swim_state.out.append(Twin(claim.instance, True, why))
-        elif self.swim_state.now_ms - self._contested_ms < CONTEST_MS:
-            self._contested = claim
+            self.state.outputs.append(Twin(claim.instance, yields=True, why=why))
+        elif self.state.now_ms - self._contested_ms < CONTEST_MS:
+            self._deferred_claim = claim
         else:
             self._contest(claim)
-            self.swim_state.out.append(Twin(claim.instance, False, f"{why}; stop it. {CLONE_ADVICE}"))
+            self.state.outputs.append(Twin(claim.instance, yields=False, why=f"{why}; stop it. {CLONE_ADVICE}"))
 
     def tick(self) -> None:
         """Raise our incarnation above that of a machine with our identity, if the rate limit had deferred that."""
-        claim = self._contested
-        if claim is not None and self.swim_state.now_ms - self._contested_ms >= CONTEST_MS:
+        claim = self._deferred_claim
+        if claim is not None and self.state.now_ms - self._contested_ms >= CONTEST_MS:
             self._contest(claim)
 
     def _contest(self, claim: Claim) -> None:
-        self._contested, self._contested_ms = None, self.swim_state.now_ms
-        self._raise_above(claim)
+        """Outbid a running twin, and restart the rate limit."""
+        self._deferred_claim = None
+        self._contested_ms = self.state.now_ms
+        self._outbid(claim)
 
-    def _raise_above(self, claim: Claim) -> None:
+    def _outbid(self, claim: Claim) -> None:
+        """Remember a rival's incarnation, and raise ours well above it."""
         self._rivals.pop(claim.instance, None)
         if len(self._rivals) >= RIVALS_MAX:
-            del self._rivals[next(iter(self._rivals))]
+            oldest = next(iter(self._rivals))
+            del self._rivals[oldest]
         self._rivals[claim.instance] = claim.incarnation
-        self._raise(max(claim.incarnation, self.swim_state.incarnation) + RIVAL_STEP, urgent=True)
+        highest = max(claim.incarnation, self.state.incarnation)
+        self._announce(highest + RIVAL_STEP, urgent=True)
 
-    def _raise(self, incarnation: int, urgent: bool) -> None:
-        self.swim_state.incarnation = incarnation
-        self._dissemination.on_change(self.swim_state.node, self.swim_state.node, urgent)
+    def _announce(self, incarnation: int, urgent: bool) -> None:
+        self.state.incarnation = incarnation
+        self._dissemination.on_change(self.state.node, self.state.node, urgent)

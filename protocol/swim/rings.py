@@ -1,5 +1,8 @@
 """Two rings over the nodes, which determine gossip neighbours, probe targets and persistent sessions.
 
+A node cannot keep a session with every member of a large cluster, but its updates must reach them all. All nodes
+therefore compute the same two cyclic orders of the members, and each node talks to those near it.
+
 Ring A is ordered by a keyed hash of the node ids. Ring B uses an independent hash and interleaves failure domains, so
 that the loss of one domain does not cut a segment out of both. If each node forwards an update once to its next live
 node on A and on B, every node receives it twice within about log2 n hops. Two random picks would reach only about 80%.
@@ -8,7 +11,7 @@ node on A and on B, every node receives it twice within about log2 n hops. Two r
 nodes, so a death requires no rebuild.
 
 A node keeps sessions with its k next and k previous live nodes on each ring, where k = log2(n) / 2: about 2 log2 n in
-total. Both ends of a pair derive the same answer from the same view. The node with the smaller id dials (`dials`).
+total. Both ends of a pair derive the same answer from the same view. The node with the smaller id dials first.
 """
 
 from __future__ import annotations
@@ -23,22 +26,24 @@ from protocol.values import NodeId
 
 PROBERS = 3  # ring predecessors that probe a node: two can be dead or stalled at once, and the third still does
 REACH_MIN = PROBERS  # a prober keeps a session with its targets, however small the fleet
-PERSON_A, PERSON_B = b"spore.ring.a", b"spore.ring.b"
+PERSON_A = b"spore.ring.a"  # BLAKE2b personalizations, which make the two orders independent
+PERSON_B = b"spore.ring.b"
 
-Place = tuple[NodeId, str]  # a node and its failure domain
+NodeAndDomain = tuple[NodeId, str]  # a node and its failure domain
 IsAlive = Callable[[NodeId], bool]
 
 
 @dataclass(frozen=True, slots=True)
 class Ring:
-    """A cyclic order of nodes. `at` is the inverse of `order`."""
+    """A cyclic order of nodes."""
 
-    order: tuple[NodeId, ...]
-    at: dict[NodeId, int]
+    order: tuple[NodeId, ...]  # the first node follows the last
+    index: dict[NodeId, int]  # each node's position in `order`
 
     def walk(self, node: NodeId, count: int, is_alive: IsAlive, step: int = 1) -> list[NodeId]:
         """Return up to `count` live nodes that follow `node` on the ring, or precede it if `step` is -1."""
-        start, length = self.at.get(node), len(self.order)
+        start = self.index.get(node)
+        length = len(self.order)
         found: list[NodeId] = []
         if start is None:
             return found
@@ -55,20 +60,21 @@ class Ring:
 class Rings:
     """Both rings of one member list, and how far along them a node keeps sessions."""
 
-    a: Ring
-    b: Ring
-    reach: int
+    a: Ring  # ordered by hash; it carries probes and gossip
+    b: Ring  # interleaves failure domains; it carries gossip
+    reach: int  # the number of sessions that a node keeps in each direction of each ring
 
     @classmethod
-    def build(cls, members: Sequence[Place]) -> Rings:
-        """The rings of these members, whatever their order; the same object for the same members."""
-        return _build(tuple(sorted(dict(members).items())))
+    def build(cls, members: Sequence[NodeAndDomain]) -> Rings:
+        """Return the rings of these members. The result is cached, and does not depend on the members' order."""
+        domains = dict(members)
+        return _build(tuple(sorted(domains.items())))
 
     def __len__(self) -> int:
         return len(self.a.order)
 
     def __contains__(self, node: object) -> bool:
-        return node in self.a.at
+        return node in self.a.index
 
     def neighbours(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
         """Return a node's gossip targets: the next live node on ring A, and the next different one on ring B."""
@@ -76,12 +82,13 @@ class Rings:
         second = [other for other in self.b.walk(node, 2, is_alive) if other not in first]
         return (*first, *second[:1])
 
-    def beyond(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
+    def second_neighbours(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
         """Return the second live node on each ring, which misses an update if the first has just died."""
-        following = (*self.a.walk(node, 2, is_alive)[1:], *self.b.walk(node, 2, is_alive)[1:])
-        return tuple(dict.fromkeys(following))
+        second_on_a = self.a.walk(node, 2, is_alive)[1:]
+        second_on_b = self.b.walk(node, 2, is_alive)[1:]
+        return tuple(dict.fromkeys(second_on_a + second_on_b))
 
-    def probed_by(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
+    def probe_targets(self, node: NodeId, is_alive: IsAlive) -> tuple[NodeId, ...]:
         """Return the nodes that `node` probes: its next live nodes on ring A."""
         return tuple(self.a.walk(node, PROBERS, is_alive))
 
@@ -98,7 +105,7 @@ class Rings:
         return tuple(sorted(peers))
 
 
-def dials(own: NodeId, peer: NodeId) -> bool:
+def dials_first(own: NodeId, peer: NodeId) -> bool:
     """Whether this node should dial first. The peer dials too if no session appears."""
     return own < peer
 
@@ -109,15 +116,16 @@ def reach_of(members: int) -> int:
 
 
 @lru_cache(maxsize=64)  # views in one process: one in an agent; in a simulation, as many as differ at a time
-def _build(members: tuple[Place, ...]) -> Rings:
+def _build(members: tuple[NodeAndDomain, ...]) -> Rings:
     domains = dict(members)
     order_a = sorted(domains, key=lambda node: _position(node, PERSON_A))
-    order_b = _interleave(sorted(domains, key=lambda node: _position(node, PERSON_B)), domains)
+    hashed_b = sorted(domains, key=lambda node: _position(node, PERSON_B))
+    order_b = _interleave(hashed_b, domains)
     return Rings(_ring(order_a), _ring(order_b), reach_of(len(domains)))
 
 
 def _ring(order: Sequence[NodeId]) -> Ring:
-    return Ring(tuple(order), {node: at for at, node in enumerate(order)})
+    return Ring(tuple(order), {node: index for index, node in enumerate(order)})
 
 
 def _position(node: NodeId, person: bytes) -> bytes:
@@ -131,40 +139,44 @@ def _interleave(order: Sequence[NodeId], domains: dict[NodeId, str]) -> list[Nod
     Those still waiting at the end fill earlier gaps. Only a domain with more than half of all nodes ends up adjacent to
     itself, which is unavoidable. The last node to wait is placed first, so adding or removing a node moves few others.
     """
-    laid: list[NodeId] = []
+    placed: list[NodeId] = []
     waiting: list[NodeId] = []
     for node in order:
-        if laid and domains[laid[-1]] == domains[node]:
+        if placed and domains[placed[-1]] == domains[node]:
             waiting.append(node)
             continue
-        laid.append(node)
+        placed.append(node)
         if waiting and domains[waiting[-1]] != domains[node]:
-            laid.append(waiting.pop())
-    if len(laid) > 2 and domains[laid[0]] == domains[laid[-1]]:
-        last = laid.pop()  # it has the first node's domain, and may differ from the waiting ones
-        laid = _into_gaps(laid, [last], domains)
-    return _into_gaps(laid, waiting, domains)
+            placed.append(waiting.pop())
+    if len(placed) > 2 and domains[placed[0]] == domains[placed[-1]]:
+        last = placed.pop()  # it has the first node's domain, and may differ from the waiting ones
+        placed = _into_gaps(placed, [last], domains)
+    return _into_gaps(placed, waiting, domains)
 
 
-def _into_gaps(laid: list[NodeId], waiting: list[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
+def _into_gaps(placed: list[NodeId], waiting: list[NodeId], domains: dict[NodeId, str]) -> list[NodeId]:
     """Insert nodes of one failure domain into the ring between nodes of other domains; spread the rest evenly."""
     if not waiting:
-        return laid
-    domain, left = domains[waiting[0]], deque(reversed(waiting))
+        return placed
+    domain = domains[waiting[0]]
+    remaining = deque(reversed(waiting))
     spread: list[NodeId] = []
-    for at, node in enumerate(laid):
+    for index, node in enumerate(placed):
         spread.append(node)
-        following = laid[(at + 1) % len(laid)]
-        if left and domains[node] != domain and domains[following] != domain:
-            spread.append(left.popleft())
-    if not left:
+        following = placed[(index + 1) % len(placed)]
+        if remaining and domains[node] != domain and domains[following] != domain:
+            spread.append(remaining.popleft())
+    if not remaining:
         return spread
-    beside = sum(domains[node] == domain for node in spread)
-    share, extra = divmod(len(left), max(1, beside))
+
+    # All gaps are used, so each placed node of the domain is followed by an equal share of the remaining nodes.
+    placed_in_domain = sum(domains[node] == domain for node in spread)
+    share, extra = divmod(len(remaining), max(1, placed_in_domain))
     result: list[NodeId] = []
     for node in spread:
         result.append(node)
         if domains[node] == domain:
-            result.extend(left.popleft() for _ in range(share + (extra > 0)))
+            count = share + 1 if extra > 0 else share
+            result.extend(remaining.popleft() for _ in range(count))
             extra -= 1
-    return [*result, *left]
+    return [*result, *remaining]

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from protocol.swim.claims import Claim, Standing
+from protocol.swim.claims import NO_PEER, Claim, Standing
 from protocol.swim.dissemination import Dissemination
 from protocol.swim.state import SwimState
 from protocol.values import NodeId
@@ -25,45 +25,47 @@ class Question:
     """A death report that is not believed yet."""
 
     claim: Claim
-    due_ms: int  # in running time
+    due_ms: int  # when the report is believed if no node has answered, in running time
 
 
 class StaleReports:
     """Tracks the death reports that are being verified, at most one per node."""
 
-    __slots__ = ("_dissemination", "_open", "hear", "swim_state")
+    __slots__ = ("_apply_claim", "_dissemination", "_open", "state")
 
     def __init__(
-        self, swim_state: SwimState, dissemination: Dissemination, hear: Callable[[Claim, NodeId], None]
+        self, state: SwimState, dissemination: Dissemination, apply_claim: Callable[[Claim, NodeId], None]
     ) -> None:
-        self.swim_state = swim_state
-        self.hear = hear
+        self.state = state
+        self._apply_claim = apply_claim  # takes a claim and its sender
         self._dissemination = dissemination
-        self._open: dict[NodeId, Question] = {}
+        self._open: dict[NodeId, Question] = {}  # by the node that is reported dead
 
-    def doubts(self, claim: Claim, peer: NodeId) -> bool:
-        """Whether a peer's death report must be verified before it is believed."""
-        entry = self.swim_state.view.get(peer)
-        if claim.standing is not Standing.DEAD or entry is None or not self.swim_state.view.lives(claim.node):
+    def needs_verification(self, claim: Claim, peer: NodeId) -> bool:
+        """Whether a claim reports the death of a live node, and comes from a peer that is or recently was down."""
+        view = self.state.view
+        reporter = view.get(peer)
+        if claim.standing is not Standing.DEAD or reporter is None or not view.is_alive(claim.node):
             return False
-        return not entry.lives or 0 < entry.since_ms > self.swim_state.now_ms - RETURNED_MS
+        has_just_returned = reporter.since_ms > 0 and self.state.now_ms - reporter.since_ms < RETURNED_MS
+        return has_just_returned or not reporter.is_alive
 
-    def ask(self, claim: Claim, peer: NodeId) -> None:
+    def verify(self, claim: Claim, peer: NodeId) -> None:
         """Start verifying a death report by forwarding it to our ring neighbours, once per incarnation."""
-        entry = self.swim_state.view.get(claim.node)
-        if entry is None or claim.incarnation < entry.incarnation or not entry.lives:
+        belief = self.state.view.get(claim.node)
+        if belief is None or claim.incarnation < belief.incarnation or not belief.is_alive:
             return
         known = self._open.get(claim.node)
         if known is None or known.claim.incarnation < claim.incarnation:
-            self._open[claim.node] = Question(claim, self.swim_state.lived_ms + ANSWER_MS)
-            self._dissemination.question(claim, peer)
+            self._open[claim.node] = Question(claim, self.state.running_ms + ANSWER_MS)
+            self._dissemination.queue_question(claim, peer)
 
     def expire(self) -> None:
         """Drop the death reports that were confirmed or refuted, and accept those that nobody answered in time."""
         for node, question in list(self._open.items()):
-            entry = self.swim_state.view.get(node)
-            if entry is None or not entry.lives or entry.incarnation > question.claim.incarnation:
+            belief = self.state.view.get(node)
+            if belief is None or not belief.is_alive or belief.incarnation > question.claim.incarnation:
                 del self._open[node]
-            elif self.swim_state.lived_ms >= question.due_ms:
+            elif self.state.running_ms >= question.due_ms:
                 del self._open[node]
-                self.hear(question.claim, "")
+                self._apply_claim(question.claim, NO_PEER)

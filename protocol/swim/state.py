@@ -1,7 +1,9 @@
 """The state that the parts of one `Swim` share: identity, rings, view, sessions, time and outputs.
 
-Timeouts use *running time* (`lived_ms`), in which a gap between two inputs counts for at most `STEP_MS_MAX`. A node
-that was paused for five seconds therefore does not suspect its peers of its own silence.
+A slow node sees all its peers answer late, and must not conclude that they have failed. Two values prevent that.
+
+Timeouts use *running time* (`running_ms`), in which a gap between two inputs counts for at most `STEP_MS_MAX`. A node
+that was paused for five seconds therefore does not find all its probes expired.
 
 *Health* is Lifeguard's local health multiplier (Dadgar, Phillips and Currey, "Lifeguard: Local Health Awareness for
 More Accurate Failure Detection", 2018). It starts at 0, rises on signs that this node is slow (event loop lag, silent
@@ -12,10 +14,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from random import Random
+from typing import NamedTuple
 
-from protocol.swim.claims import Changed, Claim, Message, NeedSession, Output, Say, Standing
+from protocol.swim.claims import Changed, Claim, Message, NeedSession, Output, SendMessage, Standing
 from protocol.swim.rings import Rings
-from protocol.swim.view import Belief, View
+from protocol.swim.view import Transition, View
 from protocol.values import NodeId
 
 TICK_MS = 1_000  # one probe per tick; no timeout is finer
@@ -23,119 +26,138 @@ STEP_MS_MAX = 1_500  # a tick that is half a period late is not a stall
 HEALTH_MAX = 8  # as in Lifeguard: with timeouts over nine times as long, detection would stop
 
 
-# A cached ring walk, with the view version and session count that it was computed from.
-Walk = tuple[int, int, tuple[NodeId, ...]]
-NO_WALK: Walk = (-1, -1, ())
+class CachedWalk(NamedTuple):
+    """The result of a walk along the rings, which is too expensive to repeat for every message."""
+
+    peers: tuple[NodeId, ...]
+    view_version: int  # the result is valid while `View.version` has this value
+
+
+NO_WALK = CachedWalk((), view_version=-1)
 
 
 @dataclass(slots=True)
 class SwimState:
     """The state that all parts of the failure detector share. Only `Swim` changes the time and the sessions."""
 
-    node: NodeId
-    instance: int
-    incarnation: int
-    rings: Rings
-    view: View
-    random: Random
+    node: NodeId  # this node's name
+    instance: int  # the random id of this run
+    incarnation: int  # our current incarnation, which only `Incarnation` raises
+    rings: Rings  # the order of all members, whether alive or dead
+    view: View  # the believed state of every other node
+    random: Random  # the source of all random choices, so that a simulation is repeatable
     sessions: dict[NodeId, int] = field(default_factory=dict)  # the peer's instance for each open session
     heard_ms: dict[NodeId, int] = field(default_factory=dict)  # each session's last message, in running time
-    health: int = 0
-    now_ms: int = 0
-    lived_ms: int = 0
-    leaving: bool = False
-    out: list[Output] = field(default_factory=list)
-    _started: bool = False
-    _session_changes: int = 0
-    _around: Walk = NO_WALK
-    _kept: Walk = NO_WALK
-    _targets: Walk = NO_WALK
-    _told: Walk = NO_WALK
+    health: int = 0  # from 0 (healthy) to `HEALTH_MAX`
+    now_ms: int = 0  # the driver's time at the latest input
+    running_ms: int = 0  # the time since the first input, without stalls
+    leaving: bool = False  # whether this node has announced that it leaves
+    outputs: list[Output] = field(default_factory=list)  # the outputs of the current input so far
+    _started: bool = False  # whether an input has set `now_ms`
+    # The cached results of the methods with the same names.
+    _ideal_session_peers: tuple[NodeId, ...] | None = None
+    _session_peers: CachedWalk = NO_WALK
+    _probe_targets: CachedWalk = NO_WALK
+    _neighbours: CachedWalk = NO_WALK
 
     def advance(self, now_ms: int) -> None:
+        """Update both clocks. `Swim` calls this first for every input."""
         if self._started:
-            self.lived_ms += min(max(0, now_ms - self.now_ms), STEP_MS_MAX)
+            elapsed_ms = max(0, now_ms - self.now_ms)
+            self.running_ms += min(elapsed_ms, STEP_MS_MAX)
         self._started = True
         self.now_ms = now_ms
 
-    def worsen(self, by: int = 1) -> None:
+    def deadline_ms(self, timeout_ms: int) -> int:
+        """Return the running time at which a timeout that starts now expires, scaled by our health."""
+        return self.running_ms + timeout_ms * (1 + self.health)
+
+    def worsen_health(self, by: int = 1) -> None:
         self.health = min(HEALTH_MAX, self.health + by)
 
-    def improve(self) -> None:
+    def improve_health(self) -> None:
         self.health = max(0, self.health - 1)
 
-    def own(self) -> Claim:
-        return Claim(self.node, Standing.LEFT if self.leaving else Standing.ALIVE, self.incarnation, self.instance)
+    def own_claim(self) -> Claim:
+        standing = Standing.LEFT if self.leaving else Standing.ALIVE
+        return Claim(self.node, standing, self.incarnation, self.instance)
 
-    def lives(self, node: NodeId) -> bool:
-        return node == self.node or self.view.lives(node)
+    def is_alive(self, node: NodeId) -> bool:
+        return node == self.node or self.view.is_alive(node)
 
-    def reaches(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         """Whether a node is believed alive and has an open session."""
-        return node in self.sessions and self.view.lives(node)
+        return node in self.sessions and self.view.is_alive(node)
 
-    def opened(self, peer: NodeId, instance: int) -> None:
+    def session_up(self, peer: NodeId, instance: int) -> None:
         self.sessions[peer] = instance
-        self.heard_ms[peer] = self.lived_ms
-        self._session_changes += 1
+        self.heard_ms[peer] = self.running_ms
+        self._neighbours = NO_WALK
 
-    def closed(self, peer: NodeId) -> None:
+    def session_down(self, peer: NodeId) -> None:
         self.sessions.pop(peer, None)
         self.heard_ms.pop(peer, None)
-        self._session_changes += 1
+        self._neighbours = NO_WALK
 
-    def enrol(self, rings: Rings) -> None:
+    def set_rings(self, rings: Rings) -> None:
         self.rings = rings
-        self._around = self._kept = self._targets = self._told = NO_WALK
+        self._ideal_session_peers = None
+        self._session_peers = NO_WALK
+        self._probe_targets = NO_WALK
+        self._neighbours = NO_WALK
 
-    def around(self) -> tuple[NodeId, ...]:
-        """Return the peers with which sessions would be kept if all nodes were alive."""
-        if self._around == NO_WALK:
-            self._around = (0, 0, self.rings.session_peers(self.node, lambda node: True))
-        return self._around[2]
+    def ideal_session_peers(self) -> tuple[NodeId, ...]:
+        """Return the peers with which this node would keep sessions if all nodes were alive."""
+        if self._ideal_session_peers is None:
+            self._ideal_session_peers = self.rings.session_peers(self.node, lambda node: True)
+        return self._ideal_session_peers
 
-    def kept(self) -> tuple[NodeId, ...]:
-        if self._kept[0] != self.view.version:
-            self._kept = (self.view.version, 0, self.rings.session_peers(self.node, self.view.lives))
-        return self._kept[2]
+    def session_peers(self) -> tuple[NodeId, ...]:
+        """Return the live peers with which this node should keep sessions."""
+        if self._session_peers.view_version != self.view.version:
+            peers = self.rings.session_peers(self.node, self.view.is_alive)
+            self._session_peers = CachedWalk(peers, self.view.version)
+        return self._session_peers.peers
 
-    def targets(self) -> tuple[NodeId, ...]:
-        if self._targets[0] != self.view.version:
-            self._targets = (self.view.version, 0, self.rings.probed_by(self.node, self.view.lives))
-        return self._targets[2]
+    def probe_targets(self) -> tuple[NodeId, ...]:
+        """Return the live peers that this node probes in turn."""
+        if self._probe_targets.view_version != self.view.version:
+            peers = self.rings.probe_targets(self.node, self.view.is_alive)
+            self._probe_targets = CachedWalk(peers, self.view.version)
+        return self._probe_targets.peers
 
-    def told(self) -> tuple[NodeId, ...]:
-        """Return our ring neighbours, skipping dead and unconnected nodes."""
-        if self._told[:2] != (self.view.version, self._session_changes):
-            told = self.rings.neighbours(self.node, self.reaches) or self._anybody()
-            self._told = (self.view.version, self._session_changes, told)
-        return self._told[2]
+    def neighbours(self) -> tuple[NodeId, ...]:
+        """Return the peers that get our updates: the next live, connected node on each ring."""
+        if self._neighbours.view_version != self.view.version:
+            peers = self.rings.neighbours(self.node, self.is_reachable)
+            if not peers:  # a node without ring neighbours uses any two connected peers
+                peers = tuple(sorted(self.sessions)[:2])
+            self._neighbours = CachedWalk(peers, self.view.version)
+        return self._neighbours.peers
 
-    def _anybody(self) -> tuple[NodeId, ...]:
-        """Return any two connected peers, for a node that has no ring neighbours yet."""
-        return tuple(sorted(self.sessions)[:2])
-
-    def about(self, node: NodeId) -> tuple[Claim, ...]:
-        """Return our claim about a node if it is not alive in our view, so that the node can refute it."""
-        entry = self.view.get(node)
-        if entry is None or entry.standing is Standing.ALIVE or entry.incarnation == 0:
+    def accusations_against(self, node: NodeId) -> tuple[Claim, ...]:
+        """Return our claim that a node is suspect, dead or has left, if we have one, so that it can be refuted."""
+        belief = self.view.get(node)
+        if belief is None or belief.standing is Standing.ALIVE or belief.incarnation == 0:
             return ()
-        by = self.node if entry.standing is Standing.SUSPECT else ""
-        return (Claim(node, entry.standing, entry.incarnation, entry.instance, by),)
+        by = self.node if belief.standing is Standing.SUSPECT else ""
+        return (Claim(node, belief.standing, belief.incarnation, belief.instance, by),)
 
     def claim(self, node: NodeId) -> Claim | None:
-        return self.own() if node == self.node else self.view.claim(node)
+        """Return the claim that we gossip about a node, or None if we have never heard of it."""
+        return self.own_claim() if node == self.node else self.view.claim(node)
 
-    def say(self, peer: NodeId, message: Message) -> None:
+    def send(self, peer: NodeId, message: Message) -> None:
+        """Output a message. It is dropped if no session with the peer is open."""
         if peer in self.sessions:
-            self.out.append(Say(peer, message))
+            self.outputs.append(SendMessage(peer, message))
 
-    def need(self, node: NodeId, why: str) -> None:
+    def request_session(self, node: NodeId, why: str) -> None:
         if node not in self.sessions:
-            self.out.append(NeedSession(node, why))
+            self.outputs.append(NeedSession(node, why))
 
-    def note(self, node: NodeId, old: Belief | None, new: Belief, why: str) -> None:
-        """Output `Changed` if a node's state differs from before."""
-        before = old.standing if old is not None else None
-        if before is not new.standing:
-            self.out.append(Changed(node, before, new.standing, new.incarnation, why))
+    def report_change(self, node: NodeId, transition: Transition, why: str) -> None:
+        """Output `Changed` if a transition changes a node's state, and not only its incarnation."""
+        new = transition.new
+        if transition.old_standing is not new.standing:
+            self.outputs.append(Changed(node, transition.old_standing, new.standing, new.incarnation, why))

@@ -1,11 +1,11 @@
-"""One node's view of the others, stored as differences from a base that views in one process may share.
+"""One node's view of the others: the state and incarnation that it believes each of them to have.
 
-In a simulation, ten thousand views share one base. In an agent, every listed host starts as dead at incarnation 0,
-which means that it has never connected and must be dialled.
+Two nodes must be able to compare their views without sending them. A view therefore keeps a checksum for each hash
+bucket of nodes: the XOR of the hashes of (node, incarnation) over the live nodes. Dead and unknown nodes are both left
+out, so reaping does not change a checksum. Neither does a suspicion, which lasts only seconds and is not flooded.
 
-A view's checksum (*fold*) is the XOR of keyed hashes of (node, incarnation) over all live nodes, kept per bucket. Dead
-and unknown nodes are equivalent, so reaping does not change it. Neither does a suspicion, which lasts only seconds and
-is not flooded.
+A simulation has up to ten thousand views in one process, so each view stores only its differences from a shared base.
+In an agent the base is empty, and every listed host starts as `NEVER_CONNECTED`.
 """
 
 from __future__ import annotations
@@ -14,56 +14,73 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
+from typing import NamedTuple
 
 from protocol.swim.claims import BUCKETS, Claim, Standing
 from protocol.values import NodeId
 
 NODES_MAX = 20_000  # twice the largest fleet simulated; claims about more are ignored and counted
 
-Order = tuple[int, int, int]
-
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """The believed state of one node. `since_ms` is when that state last changed, by our clock."""
+    """The believed state of one node."""
 
     standing: Standing
-    incarnation: int
-    instance: int = 0
-    since_ms: int = 0
+    incarnation: int  # the highest known incarnation, or 0 if the node has never connected
+    instance: int = 0  # the id of the node's run, or 0 if it is unknown
+    since_ms: int = 0  # when `standing` last changed, by our clock
+
+    def is_overridden_by(self, claim: Claim) -> bool:
+        ours = (self.incarnation, self.standing, self.instance)
+        theirs = (claim.incarnation, claim.standing, claim.instance)
+        return theirs > ours
 
     @property
-    def order(self) -> Order:
-        return (self.incarnation, self.standing, self.instance)
-
-    @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
+        """Whether the node counts as alive, which a suspect still does."""
         return self.standing <= Standing.SUSPECT
 
 
-UNHEARD = Belief(Standing.DEAD, 0)  # a listed host that has never connected; any alive claim overrides it
+NEVER_CONNECTED = Belief(Standing.DEAD, 0)  # a listed host that has never connected; any alive claim overrides it
+
+
+class Transition(NamedTuple):
+    """The effect of a claim on the belief about one node."""
+
+    old: Belief | None  # None if the node was unknown
+    new: Belief
+
+    @property
+    def old_standing(self) -> Standing | None:
+        return self.old.standing if self.old is not None else None
 
 
 @dataclass(frozen=True, slots=True)
 class Base:
     """The immutable initial state of a view, which any number of views can share."""
 
-    entries: Mapping[NodeId, Belief]
-    buckets: tuple[tuple[NodeId, ...], ...]
-    folds: tuple[int, ...]
-    alive: int
-    absent: tuple[NodeId, ...]
+    entries: Mapping[NodeId, Belief]  # the belief about each node
+    buckets: tuple[tuple[NodeId, ...], ...]  # the nodes in each hash bucket, in name order
+    folds: tuple[int, ...]  # the checksum of each hash bucket
+    alive: int  # the number of live nodes
+    absent: tuple[NodeId, ...]  # the nodes that are dead or have left, in name order
 
     @classmethod
     def build(cls, entries: Mapping[NodeId, Belief]) -> Base:
         buckets: list[list[NodeId]] = [[] for _ in range(BUCKETS)]
-        folds = [0] * BUCKETS
+        checksums = [0] * BUCKETS
+        absent: list[NodeId] = []
         for node in sorted(entries):
-            buckets[bucket_of(node)].append(node)
-            if entries[node].lives:
-                folds[bucket_of(node)] ^= _mark(node, entries[node].incarnation)
-        absent = tuple(node for node in sorted(entries) if not entries[node].lives)
-        return cls(entries, tuple(map(tuple, buckets)), tuple(folds), len(entries) - len(absent), absent)
+            belief = entries[node]
+            bucket = bucket_of(node)
+            buckets[bucket].append(node)
+            if belief.is_alive:
+                checksums[bucket] ^= _node_hash(node, belief.incarnation)
+            else:
+                absent.append(node)
+        alive = len(entries) - len(absent)
+        return cls(entries, tuple(map(tuple, buckets)), tuple(checksums), alive, tuple(absent))
 
 
 NOTHING = Base.build({})
@@ -72,49 +89,50 @@ NOTHING = Base.build({})
 class View:
     """The state of every known node. Only `merge`, `list_host` and `forget` change it."""
 
-    __slots__ = ("_absent", "_base", "_entries", "_folds", "_forgotten", "alive", "ignored", "version")
+    __slots__ = ("_absent", "_base", "_checksums", "_entries", "_forgotten", "alive", "ignored", "version")
 
     def __init__(self, base: Base = NOTHING, viewer: NodeId = "") -> None:
         self._base = base
-        self._entries: dict[NodeId, Belief] = {}  # differences from the base
+        self._entries: dict[NodeId, Belief] = {}  # the beliefs that differ from the base
         self._forgotten: dict[NodeId, None] = {}  # nodes of the base that were reaped
-        self._absent: dict[NodeId, None] = dict.fromkeys(base.absent)
-        self._folds = list(base.folds)
-        self.alive = base.alive
-        self.ignored = 0  # claims about nodes beyond the bound
+        self._absent: dict[NodeId, None] = dict.fromkeys(base.absent)  # the nodes that are dead or have left
+        self._checksums = list(base.folds)  # by hash bucket, without this node
+        self.alive = base.alive  # the number of other live nodes
+        self.ignored = 0  # the number of claims that were dropped because of `NODES_MAX`
         self.version = 0  # incremented when the set of live nodes changes
-        self._leave_out(viewer)
+        self._remove_viewer(viewer)
 
-    def _leave_out(self, viewer: NodeId) -> None:
-        """Remove this node from its own membership view, since the shared initial state includes it."""
-        entry = self._base.entries.get(viewer)
-        if entry is not None:
-            self.alive -= entry.lives
-            if entry.lives:
-                self._folds[bucket_of(viewer)] ^= _mark(viewer, entry.incarnation)
-            self.forget(viewer)
+    def _remove_viewer(self, viewer: NodeId) -> None:
+        """Remove this node from its own view, since a shared base includes it."""
+        belief = self._base.entries.get(viewer)
+        if belief is None:
+            return
+        if belief.is_alive:
+            self.alive -= 1
+        self._toggle_in_checksum(viewer, belief)
+        self.forget(viewer)
 
     def get(self, node: NodeId) -> Belief | None:
-        entry = self._entries.get(node)
-        if entry is None and node not in self._forgotten:
-            entry = self._base.entries.get(node)
-        return entry
+        belief = self._entries.get(node)
+        if belief is None and node not in self._forgotten:
+            belief = self._base.entries.get(node)
+        return belief
 
-    def lives(self, node: NodeId) -> bool:
-        entry = self._entries.get(node)  # `get`, inlined because ring walks call this most often
-        if entry is None and node not in self._forgotten:
-            entry = self._base.entries.get(node)
-        return entry is not None and entry.standing <= Standing.SUSPECT
+    def is_alive(self, node: NodeId) -> bool:
+        belief = self._entries.get(node)  # `get`, inlined because ring walks call this most often
+        if belief is None and node not in self._forgotten:
+            belief = self._base.entries.get(node)
+        return belief is not None and belief.standing <= Standing.SUSPECT
 
-    def says(self, claim: Claim) -> bool:
+    def matches(self, claim: Claim) -> bool:
         """Whether a membership update matches our view already. A suspicion never does: it may add an accuser."""
-        entry = self.get(claim.node)
+        belief = self.get(claim.node)
         return (
-            entry is not None
+            belief is not None
             and claim.standing is not Standing.SUSPECT
-            and entry.incarnation == claim.incarnation
-            and entry.standing is claim.standing
-            and entry.instance == claim.instance
+            and belief.incarnation == claim.incarnation
+            and belief.standing is claim.standing
+            and belief.instance == claim.instance
         )
 
     def absent(self) -> dict[NodeId, None]:
@@ -131,31 +149,32 @@ class View:
 
     def claim(self, node: NodeId) -> Claim | None:
         """Return the claim that we gossip about a node. A suspect is reported as alive."""
-        entry = self.get(node)
-        if entry is None or entry.incarnation == 0:
+        belief = self.get(node)
+        if belief is None or belief.incarnation == 0:
             return None
-        standing = Standing.ALIVE if entry.standing is Standing.SUSPECT else entry.standing
-        return Claim(node, standing, entry.incarnation, entry.instance)
+        standing = Standing.ALIVE if belief.standing is Standing.SUSPECT else belief.standing
+        return Claim(node, standing, belief.incarnation, belief.instance)
 
-    def merge(self, claim: Claim, now_ms: int) -> tuple[Belief | None, Belief] | None:
-        """Apply a membership update if it overrides our entry, and return (before, after), or else None.
-
-        Only an "alive" update adds an unknown node, so that forgotten nodes do not return as dead entries.
-        """
+    def merge(self, claim: Claim, now_ms: int) -> Transition | None:
+        """Apply a claim if it overrides our belief. Returns None if the view has not changed."""
         old = self.get(claim.node)
-        if old is not None and old.order >= (claim.incarnation, claim.standing, claim.instance):
+        since_ms = now_ms
+        if old is None:
+            # Only a live node is added, so that reaped nodes do not return as dead entries.
+            if claim.standing is not Standing.ALIVE or not self._has_space():
+                return None
+        elif not old.is_overridden_by(claim):
             return None
-        if old is None and (claim.standing is not Standing.ALIVE or not self._has_space()):
-            return None
-        since_ms = old.since_ms if old is not None and old.standing is claim.standing else now_ms
+        elif old.standing is claim.standing:
+            since_ms = old.since_ms
         new = Belief(claim.standing, claim.incarnation, claim.instance, since_ms)
         self._set(claim.node, old, new)
-        return old, new
+        return Transition(old, new)
 
     def list_host(self, node: NodeId) -> None:
         """Add a host from the hosts file as dead if it is unknown, so that it is dialled."""
         if self.get(node) is None and self._has_space():
-            self._set(node, None, UNHEARD)
+            self._set(node, None, NEVER_CONNECTED)
 
     def forget(self, node: NodeId) -> None:
         """Remove a dead node from the view."""
@@ -171,42 +190,48 @@ class View:
         return False
 
     def _set(self, node: NodeId, old: Belief | None, new: Belief) -> None:
+        """Store a belief, and update the checksums and counts that depend on it."""
         self._entries[node] = new
         self._forgotten.pop(node, None)
-        lived = old is not None and old.lives
-        if old is not None and lived:
-            self._folds[bucket_of(node)] ^= _mark(node, old.incarnation)
-        if new.lives:
-            self._folds[bucket_of(node)] ^= _mark(node, new.incarnation)
-        if lived == new.lives and old is not None:
-            return
+        self._toggle_in_checksum(node, new)
+        if old is not None:
+            self._toggle_in_checksum(node, old)
+            if old.is_alive == new.is_alive:
+                return
+            if old.is_alive:
+                self.alive -= 1
         self.version += 1
-        self.alive += new.lives - lived
-        if new.lives:
+        if new.is_alive:
+            self.alive += 1
             self._absent.pop(node, None)
         else:
             self._absent[node] = None
 
-    def folds(self, own: Claim) -> tuple[int, ...]:
+    def _toggle_in_checksum(self, node: NodeId, belief: Belief) -> None:
+        """Add a live node to its bucket's checksum, or remove it. With XOR, both are the same operation."""
+        if belief.is_alive:
+            self._checksums[bucket_of(node)] ^= _node_hash(node, belief.incarnation)
+
+    def checksums(self, own: Claim) -> tuple[int, ...]:
         """Return the membership checksum of each hash bucket, including this node's own entry."""
-        folds = list(self._folds)
+        checksums = list(self._checksums)
         if own.standing is Standing.ALIVE:
-            folds[bucket_of(own.node)] ^= _mark(own.node, own.incarnation)
-        return tuple(folds)
+            checksums[bucket_of(own.node)] ^= _node_hash(own.node, own.incarnation)
+        return tuple(checksums)
 
     def bucket(self, bucket: int) -> list[Claim]:
         """Return the claims about all nodes in a bucket, including dead ones."""
         nodes = [node for node in self._base.buckets[bucket] if node not in self._forgotten]
-        nodes += [n for n in self._entries if n not in self._base.entries and bucket_of(n) == bucket]
+        nodes += [node for node in self._entries if node not in self._base.entries and bucket_of(node) == bucket]
         claims = (self.claim(node) for node in nodes)
         return [claim for claim in claims if claim is not None]
 
 
-def folded(folds: tuple[int, ...]) -> int:
+def combined_checksum(checksums: tuple[int, ...]) -> int:
     """Combine the checksums of all buckets."""
     total = 0
-    for fold in folds:
-        total ^= fold
+    for checksum in checksums:
+        total ^= checksum
     return total
 
 
@@ -216,6 +241,6 @@ def bucket_of(node: NodeId) -> int:
 
 
 @lru_cache(maxsize=1 << 16)
-def _mark(node: NodeId, incarnation: int) -> int:
+def _node_hash(node: NodeId, incarnation: int) -> int:
     content = f"{node}\0{incarnation}".encode()
     return int.from_bytes(blake2b(content, digest_size=8, person=b"spore.alive").digest(), "big")

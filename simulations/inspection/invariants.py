@@ -44,7 +44,11 @@ BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
     ("expected pushes", lambda r: len(r.inbound.expected), inbound_state.WANTED_MAX),
     ("fingerprints tried", lambda r: len(r.anti_entropy._tried), TRIED_MAX + 1),
     ("members", lambda r: len(r.members.peers), MEMBERS_MAX),
-    ("queued membership updates", lambda r: len(r.members.swim._dissemination._carried), dissemination.CARRIED_MAX),
+    (
+        "queued membership updates",
+        lambda r: len(r.members.swim._dissemination._piggybacked),
+        dissemination.PIGGYBACKED_NODES_MAX,
+    ),
     ("indirect probes", lambda r: len(r.members.swim._probes._relays), RELAYS_MAX),
     ("local health", lambda r: r.members.swim.health, state.HEALTH_MAX),
     ("repairs in progress", lambda r: len(r.repair._open), repair.OPEN_MAX),

@@ -34,7 +34,7 @@ def start_settled(nodes: dict[NodeId, SimNode], with_features: bool = False) -> 
     for node in everybody:
         node.start(base)
     for node in everybody:
-        for peer in node.core.members.swim.kept():
+        for peer in node.core.members.swim.session_peers():
             if node.name < peer:
                 env.network.introduce(node.name, peer)
 

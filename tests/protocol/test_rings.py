@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from protocol.swim.rings import PROBERS, Rings, dials
+from protocol.swim.rings import PROBERS, Rings, dials_first
 
 UNHURRIED = settings(deadline=None)
 
@@ -55,7 +55,7 @@ def test_a_flood_reaches_every_node_in_few_hops_and_two_copies_each(count: int) 
 def test_the_nodes_behind_a_dead_neighbour_get_a_comparison(count: int) -> None:
     rings = Rings.build(fleet(count))
     for node in rings.a.order:
-        beyond = rings.beyond(node, everybody)
+        beyond = rings.second_neighbours(node, everybody)
         assert rings.a.walk(node, 2, everybody)[1] in beyond
         assert rings.b.walk(node, 2, everybody)[1] in beyond
         assert node not in beyond
@@ -110,7 +110,7 @@ def test_both_ends_want_the_same_sessions_and_one_of_them_dials(count: int, seed
         for peer in rings.session_peers(node, alive.__contains__):
             assert peer in alive
             assert node in rings.session_peers(peer, alive.__contains__)
-            assert dials(node, peer) != dials(peer, node)
+            assert dials_first(node, peer) != dials_first(peer, node)
 
 
 @given(st.integers(1, 60), st.integers(0, 100), st.sets(st.integers(0, 59)))
@@ -123,7 +123,7 @@ def test_a_node_has_sessions_with_its_probe_targets_and_gossip_neighbours(
     alive = {node for at, (node, _) in enumerate(members) if at not in dead}
     for node in alive:
         peers = set(rings.session_peers(node, alive.__contains__))
-        probed = rings.probed_by(node, alive.__contains__)
+        probed = rings.probe_targets(node, alive.__contains__)
         assert {*probed, *rings.neighbours(node, alive.__contains__)} <= peers
         assert len(probed) == min(PROBERS, len(alive) - 1)
         assert all(node in rings.probers(target, alive.__contains__) for target in probed)

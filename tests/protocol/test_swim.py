@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from protocol.swim.claims import Ack, Changed, Claim, Claims, Ping, PingRequest, Say, Verdict
+from protocol.swim.claims import Ack, Changed, Claim, Claims, Ping, PingRequest, SendMessage, Verdict
 from protocol.swim.machine import Swim
 from protocol.swim.rings import Rings
 from protocol.swim.state import HEALTH_MAX, TICK_MS
@@ -120,7 +120,7 @@ def test_nobody_but_its_owner_ever_raises_an_incarnation() -> None:
 def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
     w = world(40)
     prober = "n0000"
-    target = w.lives[prober].swim.swim_state.targets()[0]
+    target = w.lives[prober].swim.state.probe_targets()[0]
     w.lost = lambda sender, receiver: (sender, receiver) == (target, prober)
     w.run(120)
     assert w.deaths() == []
@@ -204,7 +204,7 @@ def test_event_loop_lag_worsens_health_and_answered_probes_restore_it() -> None:
     for _ in range(60):
         now_ms += TICK_MS
         for out in swim.tick(now_ms):
-            if isinstance(out, Say) and isinstance(out.message, Ping):
+            if isinstance(out, SendMessage) and isinstance(out.message, Ping):
                 swim.on_message(out.peer, Ack(out.message.number), now_ms)
     assert swim.health == 0
 
@@ -213,23 +213,23 @@ def test_time_during_which_a_node_was_paused_does_not_count_against_its_peers() 
     swim = alone_with(8)
     swim.tick(0)
     out = [o for at in range(1, 4) for o in swim.tick(at * TICK_MS)]
-    assert any(isinstance(o, Say) and isinstance(o.message, PingRequest) for o in out)
+    assert any(isinstance(o, SendMessage) and isinstance(o.message, PingRequest) for o in out)
     late = swim.tick(600_000) + swim.tick(601_000)
     assert not any(isinstance(o, Changed) and o.new is DEAD for o in late)
 
 
 def test_each_of_the_three_next_on_ring_a_is_probed_in_turn() -> None:
     swim = alone_with(8)
-    pinged = [o.peer for o in answering(swim, range(9)) if isinstance(o, Say) and isinstance(o.message, Ping)]
-    assert sorted(pinged) == sorted(swim.swim_state.targets() * 3)
+    pinged = [o.peer for o in answering(swim, range(9)) if isinstance(o, SendMessage) and isinstance(o.message, Ping)]
+    assert sorted(pinged) == sorted(swim.state.probe_targets() * 3)
 
 
 def test_the_less_healthy_a_node_the_more_seldom_it_probes() -> None:
     swim = alone_with(8)
     swim.tick(0)
     for _ in range(4):
-        swim.swim_state.worsen(2)
-    probes = [o for at in range(1, 19) for o in swim.tick(at * TICK_MS) if isinstance(o, Say)]
+        swim.state.worsen_health(2)
+    probes = [o for at in range(1, 19) for o in swim.tick(at * TICK_MS) if isinstance(o, SendMessage)]
     assert sum(isinstance(o.message, Ping) for o in probes) <= 4
 
 
@@ -257,7 +257,7 @@ def test_machines_that_share_a_base_cost_a_few_kilobytes_each_however_large_the_
     try:
         machines = [Swim(node, 7, 1, rings, random, base) for node in nodes[:100]]
         for machine in machines:
-            for peer in machine.kept():
+            for peer in machine.session_peers():
                 machine.session_up(peer, 1 << 20, 7, 0)
             for second in range(3):
                 machine.tick(second * TICK_MS)
@@ -310,16 +310,16 @@ def test_messages_without_a_session_change_nothing() -> None:
 def test_answers_that_nobody_asked_for_change_nothing() -> None:
     swim = alone_with(5)
     swim.tick(0)
-    peer = swim.kept()[0]
+    peer = swim.session_peers()[0]
     assert swim.on_message(peer, Ack(12_345), 10) == []
     assert swim.health == 0
 
 
 def test_a_second_new_instance_is_rejected_while_the_first_is_being_checked() -> None:
     swim = alone_with(5)
-    peer = swim.kept()[0]
+    peer = swim.session_peers()[0]
     asked = swim.on_challenge(peer, 2 << 20, 8, 0)
-    assert [type(o) for o in asked] == [Say]
+    assert [type(o) for o in asked] == [SendMessage]
     verdict = swim.on_challenge(peer, 2 << 20, 9, 0)
     assert isinstance(verdict[0], Verdict)
     assert not verdict[0].admitted

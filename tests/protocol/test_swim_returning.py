@@ -17,7 +17,7 @@ from protocol.swim.claims import (
     Output,
     Ping,
     Questions,
-    Say,
+    SendMessage,
     Twin,
     ViewPage,
     first_incarnation,
@@ -143,7 +143,7 @@ def test_two_old_copies_that_meet_when_a_partition_heals_report_each_other_and_d
 
 def test_an_old_node_answers_its_rival_at_most_once_in_ten_seconds() -> None:
     swim = alone_with(4)
-    peer = swim.kept()[0]
+    peer = swim.session_peers()[0]
     answering(swim, range(70))
     twins, raised, seen = 0, 0, swim.incarnation
     for at in range(100):
@@ -198,7 +198,7 @@ def test_an_ephemeral_node_that_stays_away_for_an_hour_is_reaped_and_a_listed_on
     w = world(5)
     w.ephemeral = {"n0900"}
     for life in w.up():
-        life.swim._reconnection._ephemeral = w.ephemeral.__contains__
+        life.swim._reconnection._is_ephemeral = w.ephemeral.__contains__
     w.start("n0900")
     w.run(20)
     w.kill("n0900")
@@ -259,7 +259,7 @@ def carry(swims: dict[str, Swim], outputs: list[tuple[str, Output]], now_ms: int
     paged = 0
     while outputs:
         sender, out = outputs.pop(0)
-        if isinstance(out, Say) and out.peer in swims:
+        if isinstance(out, SendMessage) and out.peer in swims:
             paged += len(out.message.claims) if isinstance(out.message, ViewPage) else 0
             answers = swims[out.peer].on_message(sender, out.message, now_ms)
             outputs += [(out.peer, answer) for answer in answers]
@@ -286,7 +286,7 @@ def test_two_views_exchange_only_their_differing_buckets() -> None:
 
 def test_a_random_dead_node_is_dialled_periodically_and_at_once_by_an_isolated_node() -> None:
     swim = alone_with(60)
-    far = next(node for node in names(61)[1:] if node not in swim.kept())
+    far = next(node for node in names(61)[1:] if node not in swim.session_peers())
     swim.tick(0)
     swim.on_claims([Claim(far, DEAD, 1 << 20, 7)], 0)
     wanted = [o for at in range(1, 40) for o in swim.tick(at * TICK_MS) if isinstance(o, NeedSession)]
@@ -300,23 +300,23 @@ def test_a_random_dead_node_is_dialled_periodically_and_at_once_by_an_isolated_n
 
 def test_a_suspect_or_dead_node_that_sends_a_message_learns_its_state_once_a_second() -> None:
     swim = alone_with(8)
-    peer = swim.kept()[-1]
+    peer = swim.session_peers()[-1]
     swim.on_claims([Claim(peer, SUSPECT, 1 << 20, 7, "n0005")], 10)
     said = swim.on_message(peer, Ping(1), 20) + swim.on_message(peer, Ping(2), 30)
-    told = [o.message for o in said if isinstance(o, Say) and isinstance(o.message, Claims) and o.peer == peer]
+    told = [o.message for o in said if isinstance(o, SendMessage) and isinstance(o.message, Claims) and o.peer == peer]
     assert told == [Claims((Claim(peer, SUSPECT, 1 << 20, 7, "n0000"),))]
     swim.session_down(peer, 40)
     swim.on_claims([Claim(peer, DEAD, 1 << 20, 7)], 50)
     swim.tick(TICK_MS)
-    assert Say(peer, Claims((Claim(peer, DEAD, 1 << 20, 7),))) in swim.session_up(peer, 1 << 20, 7, 1_100)
+    assert SendMessage(peer, Claims((Claim(peer, DEAD, 1 << 20, 7),))) in swim.session_up(peer, 1 << 20, 7, 1_100)
 
 
 def test_the_death_of_a_node_just_heard_from_is_not_believed_and_is_forwarded_to_it() -> None:
     swim = alone_with(30)
     answering(swim, range(5))
-    one, other = swim.swim_state.targets()[:2]
+    one, other = swim.state.probe_targets()[:2]
     death = Claim(one, DEAD, 1 << 20, 7)
-    assert swim.on_message(other, Claims((death,)), 5_000) == [Say(one, Claims((death,)))]
+    assert swim.on_message(other, Claims((death,)), 5_000) == [SendMessage(one, Claims((death,)))]
     assert swim.is_alive(one)
 
 
@@ -327,8 +327,8 @@ def test_a_returning_peers_death_report_is_questioned_and_believed_if_unanswered
     """This also holds at the moment of its return, while it still counts as dead (boot 1: it has refuted nothing)."""
     swim = alone_with(60)
     answering(swim, range(5))
-    returned = swim.kept()[0]
-    far = next(node for node in names(61)[1:] if node not in swim.kept())
+    returned = swim.session_peers()[0]
+    far = next(node for node in names(61)[1:] if node not in swim.session_peers())
     swim.session_down(returned, 5_000)
     swim.on_claims([Claim(returned, DEAD, 1 << 20, 7)], 5_000)
     back = 6 + away_seconds
@@ -336,7 +336,7 @@ def test_a_returning_peers_death_report_is_questioned_and_believed_if_unanswered
     swim.session_up(returned, boot << 20, 6 + boot, back * 1000)
     death = Claim(far, DEAD, 1 << 20, 7)
     asked = swim.on_message(returned, Claims((death,)), back * 1000 + said_ms) + swim.wake(back * 1000 + 950)
-    assert {o.peer for o in asked if isinstance(o, Say) and o.message == Questions((death,))}
+    assert {o.peer for o in asked if isinstance(o, SendMessage) and o.message == Questions((death,))}
     assert swim.is_alive(far)
     answering(swim, range(back + 1, back + 14))
     assert swim.is_alive(far)
@@ -355,6 +355,6 @@ def test_answers_that_waited_unread_through_a_stall_count() -> None:
     swim, out = asking(accused_at)
     late_ms = accused_at * TICK_MS + 5_000
     assert not any(isinstance(o, Changed) for o in swim.tick(late_ms))
-    for ping in [o.message for o in out if isinstance(o, Say) and isinstance(o.message, Ping)]:
+    for ping in [o.message for o in out if isinstance(o, SendMessage) and isinstance(o.message, Ping)]:
         swim.on_message("n0001", Ack(ping.number), late_ms)
     assert not any(isinstance(o, Changed) for o in swim.tick(late_ms + TICK_MS))

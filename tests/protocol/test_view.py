@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from protocol.swim.claims import BUCKETS, Claim, Standing
-from protocol.swim.view import NODES_MAX, Base, Belief, View, bucket_of, folded
+from protocol.swim.view import NODES_MAX, Base, Belief, View, bucket_of, combined_checksum
 
 UNHURRIED = settings(deadline=None)
 OWN = Claim("n0", Standing.ALIVE, 1 << 20, 7)
@@ -22,7 +22,8 @@ def settled() -> Base:
 
 
 def believed(view: View) -> dict[str, tuple[int, int, int]]:
-    return {node: entry.order for node in sorted(view.nodes()) if (entry := view.get(node)) is not None}
+    beliefs = {node: view.get(node) for node in sorted(view.nodes())}
+    return {node: (each.incarnation, each.standing, each.instance) for node, each in beliefs.items() if each}
 
 
 @given(st.lists(claims), st.randoms())
@@ -36,7 +37,7 @@ def test_the_order_in_which_claims_are_heard_does_not_matter(heard: list[Claim],
     for claim in [*heard, *shuffled]:  # and hearing one again changes nothing
         other.merge(claim, 9)
     assert believed(one) == believed(other)
-    assert one.folds(OWN) == other.folds(OWN)
+    assert one.checksums(OWN) == other.checksums(OWN)
     assert one.alive == other.alive
 
 
@@ -47,13 +48,13 @@ def test_incremental_counts_and_checksums_equal_recomputed_ones(heard: list[Clai
     for claim in heard:
         view.merge(claim, 5)
     for node in forgotten:
-        if not view.lives(node):
+        if not view.is_alive(node):
             view.forget(node)
     entries = {node: entry for node in view.nodes() if (entry := view.get(node)) is not None}
     afresh = Base.build(entries)
     assert view.alive == afresh.alive
     assert sorted(view.absent()) == sorted(afresh.absent)
-    assert view.folds(Claim("n0", Standing.LEFT, 1)) == afresh.folds
+    assert view.checksums(Claim("n0", Standing.LEFT, 1)) == afresh.folds
 
 
 @given(st.lists(claims))
@@ -66,18 +67,18 @@ def test_a_view_that_starts_from_nothing_ends_like_one_that_shares_a_base(heard:
         shared.merge(claim, 5)
         own.merge(claim, 5)
     assert believed(shared) == believed(own)
-    assert shared.folds(OWN) == own.folds(OWN)
+    assert shared.checksums(OWN) == own.checksums(OWN)
     for bucket in range(BUCKETS):
         assert sorted(shared.bucket(bucket), key=str) == sorted(own.bucket(bucket), key=str)
 
 
 def test_a_change_in_liveness_changes_only_its_bucket() -> None:
     view = View(settled(), "n0")
-    before = view.folds(OWN)
+    before = view.checksums(OWN)
     view.merge(Claim("n3", Standing.DEAD, 1), 5)
-    changed = [at for at, (old, new) in enumerate(zip(before, view.folds(OWN), strict=True)) if old != new]
+    changed = [at for at, (old, new) in enumerate(zip(before, view.checksums(OWN), strict=True)) if old != new]
     assert changed == [bucket_of("n3")]
-    assert folded(before) != folded(view.folds(OWN))
+    assert combined_checksum(before) != combined_checksum(view.checksums(OWN))
 
 
 def test_the_base_that_all_share_never_changes() -> None:
@@ -86,7 +87,7 @@ def test_the_base_that_all_share_never_changes() -> None:
     one.merge(Claim("n3", Standing.DEAD, 1), 5)
     one.forget("n3")
     assert one.get("n3") is None
-    assert other.lives("n3")
+    assert other.is_alive("n3")
     assert base.entries["n3"].standing is Standing.ALIVE
     assert one.get("n0") is None
     assert other.get("n0") is not None
@@ -94,16 +95,18 @@ def test_the_base_that_all_share_never_changes() -> None:
 
 def test_all_nodes_compute_the_same_checksum_for_the_same_fleet() -> None:
     base = settled()
-    folds = {folded(View(base, node).folds(Claim(node, Standing.ALIVE, 1))) for node in ("n0", "n1", "n2")}
+    folds = {
+        combined_checksum(View(base, node).checksums(Claim(node, Standing.ALIVE, 1))) for node in ("n0", "n1", "n2")
+    }
     assert len(folds) == 1
 
 
 def test_a_suspect_is_gossiped_as_alive_and_changes_no_checksum() -> None:
     view = View(settled(), "n0")
-    before = view.folds(OWN)
+    before = view.checksums(OWN)
     view.merge(Claim("n3", Standing.SUSPECT, 1, 0, "n4"), 5)
     assert view.claim("n3") == Claim("n3", Standing.ALIVE, 1)
-    assert view.folds(OWN) == before
+    assert view.checksums(OWN) == before
 
 
 def test_a_death_claim_about_an_unknown_node_is_ignored() -> None:
@@ -117,12 +120,12 @@ def test_a_death_claim_about_an_unknown_node_is_ignored() -> None:
 def test_a_listed_host_counts_as_dead_until_it_is_heard() -> None:
     view = View()
     view.list_host("n1")
-    assert not view.lives("n1")
+    assert not view.is_alive("n1")
     assert list(view.absent()) == ["n1"]
     assert view.claim("n1") is None, "nothing is known that could be told"
     view.merge(Claim("n1", Standing.ALIVE, 1 << 20), 1)
     view.list_host("n1")
-    assert view.lives("n1")
+    assert view.is_alive("n1")
 
 
 def test_a_view_is_bounded_and_counts_what_it_ignores() -> None:
@@ -137,4 +140,4 @@ def test_a_view_is_bounded_and_counts_what_it_ignores() -> None:
 def test_hashes_and_buckets_are_the_same_in_every_process_and_version() -> None:
     """Frozen: nodes of two releases compare checksums."""
     assert [bucket_of(f"n{at}") for at in range(4)] == [6, 4, 27, 41]
-    assert folded(Base.build({"n1": Belief(Standing.ALIVE, 1 << 20)}).folds) == 0x005C015473F98E02
+    assert combined_checksum(Base.build({"n1": Belief(Standing.ALIVE, 1 << 20)}).folds) == 0x005C015473F98E02

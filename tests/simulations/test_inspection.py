@@ -56,7 +56,7 @@ def test_a_map_beyond_its_bound_is_noticed(world: World) -> None:
 
 def test_an_incarnation_that_falls_is_noticed(world: World) -> None:
     assert found(world) == []
-    world.nodes["node-00"].core.members.swim.swim_state.incarnation -= 1
+    world.nodes["node-00"].core.members.swim.state.incarnation -= 1
     assert "the incarnation of node-00 fell from" in found(world)[0]
 
 

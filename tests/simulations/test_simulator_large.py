@@ -36,7 +36,7 @@ def test_a_converged_cluster_has_its_sessions_and_nothing_to_gossip(monkeypatch:
     for node in world.nodes.values():
         members = node.core.members
         assert len(members.alive) == 29
-        assert set(members.sessions) >= set(members.swim.kept())
+        assert set(members.sessions) >= set(members.swim.session_peers())
 
 
 def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:

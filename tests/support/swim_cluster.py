@@ -24,7 +24,7 @@ from protocol.swim.claims import (
     Ping,
     PingRequest,
     Questions,
-    Say,
+    SendMessage,
     Standing,
     Twin,
     Verdict,
@@ -142,7 +142,7 @@ class World:
         for node in nodes:
             self.start(node, base=base, instance=instances[node])
         for node in nodes:
-            for peer in self.lives[node].swim.kept():
+            for peer in self.lives[node].swim.session_peers():
                 if node < peer:
                     self._connect(self.lives[node], self.lives[peer])
         return self
@@ -236,7 +236,7 @@ class World:
     def perform(self, life: Life, outputs: Iterable[Output]) -> None:
         for output in outputs:
             match output:
-                case Say():
+                case SendMessage():
                     self._send(life, output.peer, output.message)
                 case NeedSession():
                     self._dial(life, output.node)
@@ -260,9 +260,9 @@ class World:
 
     def _enrol(self, life: Life, node: str) -> None:
         """Add a node outside the hosts file to the rings, as the driver does when its member row arrives."""
-        rings = life.swim.swim_state.rings
+        rings = life.swim.state.rings
         if node not in rings:
-            life.swim.enrol(Rings.build([*((n, domain_of(n)) for n in rings.a.order), (node, domain_of(node))]))
+            life.swim.set_rings(Rings.build([*((n, domain_of(n)) for n in rings.a.order), (node, domain_of(node))]))
 
     def _wake(self, life: Life) -> None:
         self.perform(life, life.swim.wake(self.now_ms))
@@ -385,7 +385,7 @@ def alone_with(peers: int) -> Swim:
     nodes = names(peers + 1)
     base = Base.build({node: Belief(ALIVE, 1 << 20, 7) for node in nodes})
     swim = Swim("n0000", 7, 1, Rings.build([(node, domain_of(node)) for node in nodes]), Random(1), base)
-    for peer in swim.kept():
+    for peer in swim.session_peers():
         swim.session_up(peer, 1 << 20, 7, 0)
     return swim
 
@@ -396,7 +396,7 @@ def answering(swim: Swim, seconds: range) -> list[Output]:
     for at in seconds:
         said = swim.tick(at * TICK_MS)
         for o in said:
-            if isinstance(o, Say) and isinstance(o.message, Ping):
+            if isinstance(o, SendMessage) and isinstance(o.message, Ping):
                 swim.on_message(o.peer, Ack(o.message.number), at * TICK_MS)
         out += said
     return out

@@ -464,7 +464,7 @@ def test_many_identical_files_create_one_holding() -> None:
 
 def test_a_session_is_not_idle_while_a_long_transfer_runs_in_either_direction(monkeypatch: pytest.MonkeyPatch) -> None:
     alpha = Bench().boot().connect("beta", "gamma")
-    monkeypatch.setattr(type(alpha.core.members.swim), "kept", lambda _: ())
+    monkeypatch.setattr(type(alpha.core.members.swim), "session_peers", lambda _: ())
     alpha.accepted("checkpoint/checkpoints/sent", 9_000_000)
     take(alpha, "beta")
     take(alpha, "gamma")
