@@ -25,7 +25,8 @@ from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.batching import FORWARD
 from protocol.gossip.capabilities import FEATURES, Capabilities
 from protocol.gossip.documents import folder_of
-from protocol.gossip.members import RESTATE_MS_MIN, WAKE, Membership
+from protocol.gossip.members import WAKE, Membership
+from protocol.gossip.own_row import ADVERTISE_DELAY_MS
 from protocol.gossip.read_barrier import BARRIER, ReadBarrier
 from protocol.gossip.removed_nodes import RemovedNodes
 from protocol.gossip.rumors import Rumors
@@ -189,7 +190,7 @@ class NodeCore:
 
     def _link_to_later_components(self) -> None:
         """Give components the callbacks into those that are built after them."""
-        self.members.lacks_streams = self.capabilities.lacks_streams
+        self.members.live.lacks_streams = self.capabilities.lacks_streams
         self.deletions.on_dropped = self.rumors.routine.note_dropped
         self.outbound.parts_in_turn = partial(parts_in_turn, self.streams)
         self.evacuation.turns = partial(turns, self.streams)
@@ -440,23 +441,25 @@ class NodeCore:
         accept_puts = accept_puts and not leaving
         self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts
         if stopping:
-            self.members.state(accepting=False)
+            self.members.own_row.update(accepting=False)
         if stopping and accept_puts:
             self._advertise_backlog()  # a node that leaves now reports its backlog in its goodbye instead
 
     def _advertise_backlog(self) -> None:
         own = [pending.record for pending in self.backlog.own_open() if not self._is_routine_upload(pending)]
         own += self.repair.own_waiting()
-        self.members.state(at_risk_count=count_artifacts(own), at_risk_bytes=sum(record.size for record in own))
-        batch = self.members.restatement()
+        self.members.own_row.update(
+            at_risk_count=count_artifacts(own), at_risk_bytes=sum(record.size for record in own)
+        )
+        batch = self.members.own_row.take_advertisement()
         if batch is not None:
             self.ctx.commit(
-                batch, lambda: self.rumors.tell(batch.rows), lambda _: self.members.on_restatement_failed(batch)
+                batch, lambda: self.rumors.tell(batch.rows), lambda _: self.members.own_row.on_commit_failed(batch)
             )
 
     def _is_routine_upload(self, pending: PendingReplication) -> bool:
         """Whether to leave an artifact out of our member row. A busy player nearly always has a game on its way."""
-        is_new = self.ctx.now_ms - pending.since_ms < RESTATE_MS_MIN and not self.inbound.stopping
+        is_new = self.ctx.now_ms - pending.since_ms < ADVERTISE_DELAY_MS and not self.inbound.stopping
         return is_new and self.rumors.batches.is_active and self.rumors.routine.covers(pending.record)
 
     # --- committed rows ---
@@ -579,7 +582,7 @@ class NodeCore:
             self._replan()
         if node := self.capabilities.described_by(record):
             self.interest.on_members_changed()
-            if self.members.on_features(node):
+            if self.members.live.on_features(node):
                 self._replan()
         if correction := self.capabilities.on_record(record):
             self.acceptance.declare(correction)
@@ -643,8 +646,8 @@ class NodeCore:
 
     def _on_disk_changed(self, event: e.DiskChanged) -> None:
         self.acceptance.space = event.local
-        self.members.state(accepting=event.accepting and not self.inbound.stopping)
-        self.members.state_disk(event.capacity_bytes, event.used_bytes, event.trouble)
+        self.members.own_row.update(accepting=event.accepting and not self.inbound.stopping)
+        self.members.own_row.update_disk(event.capacity_bytes, event.used_bytes, event.trouble)
         self.deletions.on_disk_changed(event, self.policy.series)
         if self.eviction.on_space(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)

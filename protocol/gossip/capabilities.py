@@ -1,36 +1,45 @@
 """Tracks which members support directory artifacts and later features.
 
-A node lists its later features in its `Hello` and in the metadata of `spore/folders/NODE`. Unknown means unsupported. A
-peer whose `Hello` has fewer features than its record was downgraded, and the node that meets it corrects the record.
+A half-upgraded cluster must not use a feature that some member rejects. For example, a directory artifact may never
+become durable on an older release, so checkpoints are replicated file by file while such a node may need to hold them.
 
-An older release rejects directory artifacts. While the fleet has such a node that may need to hold a checkpoint,
-checkpoints are replicated file by file.
+A peer's `Hello` states what its current run supports. But a node has no session with most members, and none right after
+a restart, so two control records carry the same information:
 
-A node's `Hello` is authoritative for that run. For members without a session to it, the node creates the control record
-`spore/folders/NODE` once. The record counts until a `Hello` contradicts it, since downgrades are rare.
+- `spore/folders/NODE` says that the node supports directory artifacts, and lists its later features. The node creates
+  this record. If its `Hello` has fewer features, it was downgraded, and the peer that notices corrects the record.
+- `spore/older/NODE` says that the node does not support them. An older release creates no record, so any peer that
+  connects to it creates this one. It counts until the node creates its own record.
 
-An older release creates no record, so any node that meets one creates `spore/older/NODE`, which counts until the node
-creates its own. The answer is thus known right after a restart. That matters because a directory ingested by mistake
-may never become durable.
-
-A missing record proves little: a new node may be paused before its record has spread. A member without one counts as
-older only if we knew it before our own upgrade, or if another member is known to be older.
+A later feature counts as unsupported while it is unknown. For directory artifacts, a missing record proves little,
+because a new node may be paused before its record has spread. A member without a record counts as older only if we knew
+it before our own upgrade, or if another member is known to be older.
 """
 
 from __future__ import annotations
+
+import enum
 
 from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
-from protocol.values import NodeId, Record, text_in
+from protocol.values import Member, NodeId, Record, text_in
 
 STREAMS = "streams"  # it stores the parts of composite artifacts
 GUESTS = "guests"  # it enforces the scopes of guests
 BATCHES = "batches"  # it forwards `Hurry`, so that other nodes may delay routine rows
 FEATURES = (BATCHES, GUESTS, STREAMS)  # of this release
 PATIENCE_MS = 10_000  # the record of a member that has just started arrives within seconds
+
+
+class FolderSupport(enum.Enum):
+    """Whether a node supports directory artifacts."""
+
+    YES = "yes"
+    NO = "no"
+    UNKNOWN = "unknown"  # neither a `Hello` nor a record has said
 
 
 def folders_name(node: NodeId) -> str:
@@ -49,19 +58,22 @@ def declared(node: NodeId, features: tuple[str, ...]) -> Declare:
 
 
 class Capabilities:
-    """Tracks which members support directory artifacts, to decide if a directory can be ingested as one."""
+    """Answers which members lack a feature, and returns the control records that this node should create."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self.ctx = ctx
         self.members = members
-        self._since_ms: dict[NodeId, int] | None = None  # when each member was first seen without a record
-        self._stated: dict[NodeId, tuple[str, ...]] = {}  # by `Hello`, from the peers whose record had not arrived
-        self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this node was upgraded
+        # Since when each member has had no record; None before the first call of `without_folders`.
+        self._unknown_since_ms: dict[NodeId, int] | None = None
+        self._hello_features: dict[NodeId, tuple[str, ...]] = {}  # of the peers whose record had not arrived
+        self._unknown_at_upgrade: frozenset[NodeId] = frozenset()  # the members without a record at our own upgrade
 
     def declaration(self) -> Declare | None:
         """Return the event that declares what this node supports, or None if its record already says that."""
-        known = self.ctx.current(folders_name(self.ctx.node)) is not None
-        return None if known and self.features_of(self.ctx.node) == FEATURES else declared(self.ctx.node, FEATURES)
+        has_record = self.ctx.current(folders_name(self.ctx.node)) is not None
+        if has_record and self.features_of(self.ctx.node) == FEATURES:
+            return None
+        return declared(self.ctx.node, FEATURES)
 
     def on_record(self, record: Record) -> Declare | None:
         """Return the event that corrects a peer's outdated statement about this node's features, if this is one."""
@@ -71,10 +83,14 @@ class Capabilities:
     def downgraded(self, node: NodeId, features: str) -> Declare | None:
         """Return the event that corrects a peer's record if its `Hello` lacks some of the recorded features."""
         stated = tuple(features.split())
-        self._stated = {n: its for n, its in {**self._stated, node: stated}.items() if not self.features_of(n)}
-        return declared(node, stated) if any(feature not in stated for feature in self.features_of(node)) else None
+        greeted = {**self._hello_features, node: stated}
+        self._hello_features = {peer: greeted[peer] for peer in greeted if not self.features_of(peer)}
+        if any(feature not in stated for feature in self.features_of(node)):
+            return declared(node, stated)
+        return None
 
     def features_of(self, node: NodeId) -> tuple[str, ...]:
+        """Return the later features that a node's record lists."""
         record = self.ctx.current(folders_name(node))
         return tuple(text_in(record.meta, "features").split()) if record else ()
 
@@ -82,7 +98,7 @@ class Capabilities:
         """Whether a record says that a peer runs a release without streams. Unlike in `lacking`, unknown means no."""
         if node == self.ctx.node or STREAMS in self.features_of(node):
             return False
-        return any(self.ctx.current(name) is not None for name in (folders_name(node), older_name(node)))
+        return self._recorded_support(node) is not FolderSupport.UNKNOWN
 
     def described_by(self, record: Record) -> NodeId:
         """Return the node whose features a record is about, or ""."""
@@ -94,55 +110,83 @@ class Capabilities:
 
         Streams do not wait for a host that has never run: if it starts with an older release, it gets no parts.
         """
-        members, listed = self.members, self.ctx.fleet.hosts
-        nodes = {*listed, *filter(members.is_around, members.peers)} - {self.ctx.node, *members.removed}
+        members = self.members
+        nodes = {*self.ctx.fleet.hosts, *filter(members.is_around, members.peers)}
+        nodes -= {self.ctx.node, *members.removed}
         if feature == STREAMS:
             nodes = {node for node in nodes if not members.has_never_run(node)}
-        return sorted(node for node in nodes if feature not in (self.features_of(node) or self._stated.get(node, ())))
+        return sorted(node for node in nodes if feature not in self._known_features(node))
+
+    def _known_features(self, node: NodeId) -> tuple[str, ...]:
+        return self.features_of(node) or self._hello_features.get(node, ())
 
     def met(self, node: NodeId, folders: bool) -> str:
         """Return the name of a record to create if a peer lacks directory support and is not recorded yet, else ""."""
-        return "" if folders or self._recorded(node) is not None else older_name(node)
+        if folders or self._recorded_support(node) is not FolderSupport.UNKNOWN:
+            return ""
+        return older_name(node)
 
     def without_folders(self) -> list[NodeId]:
         """Return the members that would reject a directory artifact."""
-        now, members = self.ctx.now_ms, self.members
-        around = [members.row(node) for node in members.peers if members.is_around(node) or self._comes_back(node)]
-        rows = {row.node: row for row in around if row is not None and not row.excluded}
-        words = {node: self._supports_folders(node) for node in rows}
-        silent = [node for node, word in words.items() if word is None]
-        if self._since_ms is None:  # a member known from an earlier run has had time since its last row
-            knew = self.ctx.current(folders_name(self.ctx.node)) is None  # otherwise that run may have ended too early
-            self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for node in silent} if knew else {}
-            self._inherited = frozenset(self._since_ms)
-        self._since_ms = {node: self._silent_since(self._since_ms.get(node, now), node) for node in silent}
-        late = [node for node, since_ms in self._since_ms.items() if now - since_ms >= PATIENCE_MS]
-        older = [node for node, word in words.items() if word is False]
-        return [node for node in late if older or node in self._inherited] + older
+        older: list[NodeId] = []
+        unknown: list[Member] = []
+        for node in self.members.peers:
+            may_hold = self.members.is_around(node) or self._is_older_listed_host(node)
+            row = self.members.row(node)
+            if not may_hold or row is None or row.excluded:
+                continue
+            support = self._folder_support(node)
+            if support is FolderSupport.NO:
+                older.append(node)
+            elif support is FolderSupport.UNKNOWN:
+                unknown.append(row)
+        overdue = self._update_waits(unknown)
+        presumed_older = [node for node in overdue if older or node in self._unknown_at_upgrade]
+        return presumed_older + older
+
+    def _update_waits(self, unknown: list[Member]) -> list[NodeId]:
+        """Track how long these members have had no record, and return those whose record is overdue."""
+        now_ms = self.ctx.now_ms
+        waits = self._unknown_since_ms
+        if waits is None:
+            waits = {}
+            # Right after our upgrade, a member that we knew before has had time since its last row. After a later
+            # restart that does not follow, because our previous run may have ended before the record arrived.
+            if self.ctx.current(folders_name(self.ctx.node)) is None:
+                waits = {row.node: min(now_ms, stamp_ms(row.seq)) for row in unknown}
+            self._unknown_at_upgrade = frozenset(waits)
+
+        self._unknown_since_ms = {}
+        overdue = []
+        for row in unknown:
+            since_ms = waits.get(row.node, now_ms)
+            if now_ms - since_ms >= PATIENCE_MS:
+                overdue.append(row.node)
+            elif not self.members.is_alive(row.node):
+                since_ms = now_ms  # a node that is down cannot send its record, so its wait restarts
+            self._unknown_since_ms[row.node] = since_ms
+        return overdue
 
     def is_recent(self, node: NodeId) -> bool:
         """Whether a member's release is known to support directory artifacts and uploads of unfinished files."""
-        return node in self.members.peers and self._supports_folders(node) is True
+        return node in self.members.peers and self._folder_support(node) is FolderSupport.YES
 
-    def _comes_back(self, node: NodeId) -> bool:
+    def _is_older_listed_host(self, node: NodeId) -> bool:
         """Whether a node that is down runs an older release and is expected to return."""
         expected = node in self.ctx.fleet.hosts and node not in self.members.removed
-        return expected and self._supports_folders(node) is False
+        return expected and self._folder_support(node) is FolderSupport.NO
 
-    def _silent_since(self, since_ms: int, node: NodeId) -> int:
-        """Return when the wait for a node's capability record began. The wait restarts if the node goes down."""
-        had_time = self.ctx.now_ms - since_ms >= PATIENCE_MS
-        return since_ms if had_time or self.members.is_alive(node) else self.ctx.now_ms
-
-    def _supports_folders(self, node: NodeId) -> bool | None:
-        """Whether a node supports directory artifacts, or None if that is unknown."""
+    def _folder_support(self, node: NodeId) -> FolderSupport:
+        """Return what a node's `Hello` said if it came from the node's current run, or else what the records say."""
         belief = self.members.swim.view.get(node)
-        life, folders = self.members.peers[node].greeted
-        if life and (belief is None or belief.instance in (0, life)):
-            return folders
-        return self._recorded(node)
+        peer = self.members.peers[node]
+        if peer.instance and (belief is None or belief.instance in (0, peer.instance)):
+            return FolderSupport.YES if peer.supports_folders else FolderSupport.NO
+        return self._recorded_support(node)
 
-    def _recorded(self, node: NodeId) -> bool | None:
+    def _recorded_support(self, node: NodeId) -> FolderSupport:
         if self.ctx.current(folders_name(node)) is not None:
-            return True
-        return False if self.ctx.current(older_name(node)) is not None else None
+            return FolderSupport.YES
+        if self.ctx.current(older_name(node)) is not None:
+            return FolderSupport.NO
+        return FolderSupport.UNKNOWN

@@ -12,15 +12,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import sha256
+from typing import NamedTuple
 
 from protocol.fleet import RESERVED_KIND
 from protocol.values import Record, State
 
-CONFIGS, TOKENS = f"{RESERVED_KIND}/config", f"{RESERVED_KIND}/tokens"
+CONFIGS = f"{RESERVED_KIND}/config"  # the folder for versions of the hosts file
+TOKENS = f"{RESERVED_KIND}/tokens"  # the folder for join tokens and their uses
 PAGE_CHARACTERS = 1_900  # ASCII; with the other fields, this fits the 2,048 bytes of a record's metadata
 RECORDS_MAX = 100_000  # read from one folder at once: ten tokens with 10,000 joins each
 
-Meta = tuple[tuple[str, str | int], ...]
+Meta = tuple[tuple[str, str | int], ...]  # a record's metadata, as (key, value) pairs
+
+
+class DocumentKey(NamedTuple):
+    """The values that all pages of one document share."""
+
+    name: str  # the name of its records, without the page number
+    digest: str | int  # the hash that the pages state, which is not verified yet
+    page_count: int
 
 
 def folder_of(name: str) -> str:
@@ -32,26 +42,31 @@ def folder_of(name: str) -> str:
 
 def split(name: str, document: str) -> list[tuple[str, Meta]]:
     """Return the name and the metadata of each control record that carries an ASCII document."""
-    texts = [document[at : at + PAGE_CHARACTERS] for at in range(0, len(document), PAGE_CHARACTERS)]
-    whole: Meta = (("of", _digest(document)), ("pages", len(texts)))
-    return [(f"{name}/{number}", (*whole, ("text", text))) for number, text in enumerate(texts)]
+    texts = [document[start : start + PAGE_CHARACTERS] for start in range(0, len(document), PAGE_CHARACTERS)]
+    shared: Meta = (("of", _digest(document)), ("pages", len(texts)))
+    return [(f"{name}/{number}", (*shared, ("text", text))) for number, text in enumerate(texts)]
 
 
 def assemble(records: Iterable[Record]) -> list[str]:
     """Return the documents whose pages are all among the records. Malformed pages are ignored."""
-    found: dict[tuple[str, str | int, int], dict[str, str]] = {}
+    pages_by_document: dict[DocumentKey, dict[str, str]] = {}
     for record in records:
         meta = dict(record.meta)
-        count, text = meta.get("pages"), meta.get("text")
-        if record.state is State.LIVE and isinstance(count, int) and isinstance(text, str):
+        page_count = meta.get("pages")
+        text = meta.get("text")
+        if record.state is State.LIVE and isinstance(page_count, int) and isinstance(text, str):
             name, _, number = record.name.rpartition("/")
-            found.setdefault((name, meta.get("of", ""), count), {})[number] = text
+            key = DocumentKey(name, meta.get("of", ""), page_count)
+            pages = pages_by_document.setdefault(key, {})
+            pages[number] = text
+
     documents = []
-    for (_, digest, count), pages in found.items():
-        if len(pages) == count:
-            document = "".join(pages.get(str(number), "") for number in range(count))
-            if _digest(document) == digest:
-                documents.append(document)
+    for key, pages in pages_by_document.items():
+        if len(pages) != key.page_count:
+            continue
+        document = "".join(pages.get(str(number), "") for number in range(key.page_count))
+        if _digest(document) == key.digest:
+            documents.append(document)
     return documents
 
 

@@ -1,9 +1,15 @@
 """Applies the control records that revoke or remove nodes.
 
-    spore/revoked/NODE   meta since=<unix seconds>: the node's earlier certificates are rejected
-                         exposed=<unix seconds>, by default `since`: the tokens that it had used by then are ended
-                         final=<unix seconds>, by default `exposed`: what remains of that if the removal keeps the token
-    spore/removed/NODE   meta removed=1: the node is permanently removed; 0: it has rejoined
+Every node must reject a compromised or retired machine, including the nodes that were down when the operator said so.
+The decision is therefore a replicated record.
+
+`spore/revoked/NODE` has up to three Unix times in its metadata:
+
+- `since`: the node's earlier certificates are rejected.
+- `exposed`, by default `since`: the tokens that the node had used by then are ended.
+- `final`, by default `exposed`: the value to which `exposed` returns if a repeated removal keeps the token.
+
+`spore/removed/NODE` has `removed=1` if the node is permanently removed, and `removed=0` if it has rejoined.
 
 Revocation affects only certificates, and the handshake enforces it. A removed node is not alive, is not dialled, and
 its messages are ignored. Its copies stop counting, so repair begins at once.
@@ -23,10 +29,11 @@ from protocol.values import NodeId, Record, State, number_in
 
 _REVOKED = f"{RESERVED_KIND}/revoked/"
 _REMOVED = f"{RESERVED_KIND}/removed/"
-SIGNATURE = "signature"  # a meta field
+SIGNATURE = "signature"  # the metadata field that proves who created such a record
 
 
 def is_administrative(name: str) -> bool:
+    """Whether a record with this name revokes or removes a node."""
     return name.startswith((_REVOKED, _REMOVED))
 
 
@@ -41,7 +48,9 @@ def revoked_name(node: NodeId) -> str:
 def exposed_until(revocation: Record) -> int:
     """Return the Unix time up to which the tokens that a revoked node has seen are ended, or 0."""
     exposed = number_in(revocation.meta, "exposed")
-    return (number_in(revocation.meta, "since") or 0) if exposed is None else exposed
+    if exposed is not None:
+        return exposed
+    return number_in(revocation.meta, "since") or 0
 
 
 def removal_meta(earlier: Record | None, since: int, *, again: bool, keep_token: bool) -> tuple[tuple[str, int], ...]:
@@ -52,10 +61,13 @@ def removal_meta(earlier: Record | None, since: int, *, again: bool, keep_token:
     final = number_in(earlier.meta, "final") if earlier and again else None
     if final is None:
         final = exposed_until(earlier) if earlier else 0
-    return ("since", since), ("exposed", final if keep_token else since), ("final", final)
+    exposed = final if keep_token else since
+    return ("since", since), ("exposed", exposed), ("final", final)
 
 
 class RemovedNodes:
+    """Keeps `Membership.removed` equal to the records, and disconnects revoked nodes."""
+
     def __init__(self, ctx: Context, members: Membership) -> None:
         self.ctx = ctx
         self.members = members
@@ -65,26 +77,28 @@ class RemovedNodes:
         catalog = self.ctx.catalog
         nodes = {member.node for member in catalog.members()} | set(self.ctx.fleet.hosts)
         names = {removed_name(node): node for node in sorted(nodes)}
-        said = catalog.versions_of(names) or {name: catalog.versions(name) for name in names}
+        versions = catalog.versions_of(names) or {name: catalog.versions(name) for name in names}
         for name, node in names.items():
-            if said.get(name) and _removes(said[name][0]):
+            if versions.get(name) and _removes(versions[name][0]):
                 self.members.removed[node] = None
 
     def on_record(self, record: Record) -> bool:
         """Apply a committed record. Returns whether it changes which copies count."""
         if record.name.startswith(_REVOKED) and record.state is State.LIVE:
-            self._revoked(record.name.removeprefix(_REVOKED), record)
+            self._on_revocation(record.name.removeprefix(_REVOKED), record)
         elif record.name.startswith(_REMOVED):
-            return self._removed(record.name.removeprefix(_REMOVED), record)
+            return self._on_removal(record.name.removeprefix(_REMOVED), record)
         return False
 
-    def _revoked(self, node: NodeId, record: Record) -> None:
+    def _on_revocation(self, node: NodeId, record: Record) -> None:
         self.ctx.report("warning", "revoked", f"the certificate of {node} is revoked by {record.origin}")
         if self.members.is_connected(node):
             self.ctx.emit(Hangup(node, "its certificate is revoked"))
 
-    def _removed(self, node: NodeId, record: Record) -> bool:
-        removed = self._says_removed(node)
+    def _on_removal(self, node: NodeId, record: Record) -> bool:
+        """Remove or readmit a node, as its newest record says. Returns whether that is a change."""
+        current = self.ctx.current(removed_name(node))
+        removed = current is not None and _removes(current)
         if removed == (node in self.members.removed):
             return False
         if removed:
@@ -94,10 +108,6 @@ class RemovedNodes:
             self.ctx.report("info", "readmitted", f"{node} has rejoined")
             self.members.readmit(node)
         return True
-
-    def _says_removed(self, node: NodeId) -> bool:
-        current = self.ctx.current(removed_name(node))
-        return current is not None and _removes(current)
 
 
 def _removes(current: Record) -> bool:

@@ -132,7 +132,7 @@ class Rumors:
         else:
             self._batch(peer, new)
             self._commit_if_needed(peer, rows)
-            self.anti_entropy.on_routine_rows(peer, rows)
+            self.anti_entropy.progress.on_routine_rows(peer, rows)
         if new != unseen:
             self._answer_outdated(peer, unseen)
 
@@ -207,7 +207,7 @@ class Rumors:
         if self.ctx.knows_among(record, versions):
             return False
         if self.beyond(record, versions):
-            self.anti_entropy.on_obsolete(record)
+            self.anti_entropy.progress.on_obsolete(record)
             return False
         return True
 
@@ -253,7 +253,7 @@ class Rumors:
         if member.node == self.ctx.node:
             if member.seq > self.ctx.clock.last:  # a row from this run cannot be above our clock
                 self.ctx.clock.remember(member.seq)
-            self.members.on_contradiction(member)
+            self.members.own_row.on_received(member)
             return False
         return newer(self.ctx.catalog.member(member.node), member)
 

@@ -120,7 +120,7 @@ class GuestLink(AntiEntropy):
         self._follow()
         if members.sessions and self.ctx.now_ms >= self._heartbeat_ms:
             self._heartbeat_ms = self.ctx.now_ms + GUEST_HEARTBEAT_MS
-            members.advertise_again()
+            members.own_row.advertise_again()
 
     def _homes(self) -> list[NodeId]:
         """Return the members to keep sessions with. Without a session, those that failed least often come first."""

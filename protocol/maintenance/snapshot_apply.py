@@ -92,10 +92,10 @@ class SnapshotApplier:
         peer, others = self._others.popleft()
         if event.error:
             self._others.clear()
-            self.tables.refused(peer)
+            self.tables.on_commit_failed(peer)
             self.ctx.report("error", "commit_failed", f"the rows of {peer} will be requested again: {event.error}")
             return
-        self.tables.taken()
+        self.tables.on_page_committed()
         self.rumors.anti_entropy.on_backlog_page()
         self._observe([row[1] for row in event.new.records])
         if event.new.holdings:

@@ -60,7 +60,7 @@ class CandidateTable:
             self._latest = (store, PlacementCandidates(self, self.by_store.get(store)))
         return self._latest[1]
 
-    def changed(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
+    def updated(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
         """Return a table with the candidates of these stores replaced, or removed if None."""
         return CandidateTable(c for c in {**self.by_store, **candidates}.values() if c is not None)
 

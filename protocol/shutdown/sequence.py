@@ -126,7 +126,7 @@ class Shutdown:
         """Send the final report and a goodbye to every peer, then exit."""
         report = self.exit_report()
         summary = f"{len(report.unsafe)} artifacts at risk" if report.unsafe else "nothing at risk"
-        self.members.state(presence=Presence.LEFT)
+        self.members.own_row.update(presence=Presence.LEFT)
         self.members.leave()
         for peer in sorted(self.members.sessions):
             if report.farewell is not None:

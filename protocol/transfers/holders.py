@@ -13,6 +13,6 @@ def holders(ctx: Context, members: Membership, digest: Digest, offered_by: NodeI
     """Return the live nodes that can send this content. Each node orders them differently, to spread the load."""
     holdings = ctx.catalog.holdings(digest)
     nodes = {offered_by, *(holding.node for holding in holdings)} & members.alive.keys()
-    nodes |= members.root_peers_of(dict.fromkeys(holding.store for holding in holdings))
+    nodes |= members.live.root_peers_of(dict.fromkeys(holding.store for holding in holdings))
     nodes |= logging_origins(ctx, members, digest)
     return sorted(nodes, key=lambda node: (hash_order(node, ctx.node), node))

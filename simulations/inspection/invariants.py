@@ -15,7 +15,7 @@ from protocol import messages as m
 from protocol.clock import SCANNED_MAX
 from protocol.core import NodeCore
 from protocol.gossip.anti_entropy import TRIED_MAX
-from protocol.gossip.members import MEMBERS_MAX
+from protocol.gossip.peers import MEMBERS_MAX
 from protocol.holds import HELD
 from protocol.replication import repair
 from protocol.streams.lease_record import LEASES

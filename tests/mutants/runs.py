@@ -19,7 +19,7 @@ RUN_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
         "counts as caught up while it lacks a peer's rows",
-        "protocol/gossip/anti_entropy.py",
+        "protocol/gossip/sync_progress.py",
         "        if not lacking:\n",
         "        if True:\n",
         "-x tests/protocol/core/test_catching_up.py",

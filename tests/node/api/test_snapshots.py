@@ -115,7 +115,7 @@ def test_rm_spares_a_directory_that_is_watched_and_what_an_ephemeral_node_did_no
     async def check():
         async with knowing(tmp_path, replace(index(0, 101, ""), origin=origin)) as listing:
             members = listing.agent.core.members
-            members.own = replace(members.own, ephemeral=ephemeral)
+            members.live.own = replace(members.own, ephemeral=ephemeral)
             with pytest.raises(ApiError, match=refusal):
                 await RemovalHandler(listing.agent).rm(RUN, "")
 

@@ -10,7 +10,8 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import ExternalStorage, Fleet, Host, Routing
-from protocol.gossip.members import AUDITED_MS, STORE_FAILED_MS
+from protocol.gossip.members import AUDITED_MS
+from protocol.gossip.own_row import STORE_FAILED_MS
 from protocol.shutdown.audits import AUDIT
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import FAILED_STORE

@@ -94,7 +94,7 @@ def test_after_a_change_sketches_go_to_the_nodes_beyond_the_neighbours() -> None
     alpha.accepted(NAME, 5)
     told = {peer for peer, _ in sent(alpha.effects, m.RowsMessage)}
     sketches = {peer for peer, _ in sent(alpha.tick(QUIET_MS) + alpha.tick(QUIET_MS), m.CellsMessage)}
-    assert sketches == set(alpha.core.members.beyond())
+    assert sketches == set(alpha.core.members.swim.second_neighbours())
     assert len(sketches) == 2
     assert sketches - told
 

@@ -6,7 +6,7 @@ from random import Random
 from protocol import effects as f
 from protocol.composites import Position, index_name, part_name
 from protocol.fleet import Kind
-from protocol.gossip.anti_entropy import UP_TO_DATE_MS
+from protocol.gossip.sync_progress import UP_TO_DATE_MS
 from protocol.retention.live_expiry import has_expired, state_time
 from protocol.streams.pruning import GRACE_MS
 from protocol.streams.writer import EpochWriter

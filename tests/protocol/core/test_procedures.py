@@ -12,7 +12,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.errors import Code
 from protocol.events import Declare
-from protocol.gossip.members import DIALLING_MS_MAX
+from protocol.gossip.peers import DIALLING_MS_MAX
 from protocol.leases import tenure
 from protocol.leases.procedures import await_listings, catch_up, catch_up_with_listings
 from protocol.leases.quorum import Quorum, register_vote

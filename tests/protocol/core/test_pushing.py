@@ -9,7 +9,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Bandwidth, Host, Kind, Routing
-from protocol.gossip.members import UNUSED_MS
+from protocol.gossip.peers import UNUSED_MS
 from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
 from protocol.values import ChunkRange, Holding, OfferItem, Record
 from tests.protocol.core.test_expiry import swept

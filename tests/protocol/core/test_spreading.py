@@ -13,7 +13,8 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, FUTURE_MS_MAX
 from protocol.fleet import Host, Routing
-from protocol.gossip.members import DIAL_MS_MAX, RESTATE_MS_MIN
+from protocol.gossip.own_row import ADVERTISE_DELAY_MS
+from protocol.gossip.peers import DIAL_MS_MAX
 from protocol.gossip.rumors import PAGE_ROWS
 from protocol.values import NO_DIGEST, Batch, Member, Rows, State
 from tests.support.cores import (
@@ -295,7 +296,7 @@ def test_nobody_dials_itself() -> None:
 
 
 def test_members_beyond_the_bound_are_ignored_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.gossip.members.MEMBERS_MAX", 10)
+    monkeypatch.setattr("protocol.gossip.peers.MEMBERS_MAX", 10)
     alpha = ready()
     out = alpha.told("beta", *(member(f"vast-{number}") for number in range(20)))
     assert len(alpha.core.members.peers) == 10
@@ -317,50 +318,50 @@ def test_a_change_that_affects_placement_is_advertised_at_once() -> None:
 
 def test_frequently_changing_fields_are_advertised_periodically() -> None:
     alpha = ready("beta")
-    alpha.tick(RESTATE_MS_MIN)
+    alpha.tick(ADVERTISE_DELAY_MS)
     told = []
     for step in range(20):
         told += members_told(alpha.done(e.DiskChanged(True, True, 1 << 40, (1 << 39) + (step << 35))))
-        told += members_told(alpha.tick(RESTATE_MS_MIN // 10))
+        told += members_told(alpha.tick(ADVERTISE_DELAY_MS // 10))
     assert 1 <= len(told) <= 2
 
 
 def test_a_small_change_in_disk_usage_is_not_advertised() -> None:
     alpha = ready("beta")
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 39))
-    alpha.tick(RESTATE_MS_MIN)
-    alpha.tick(RESTATE_MS_MIN)
+    alpha.tick(ADVERTISE_DELAY_MS)
+    alpha.tick(ADVERTISE_DELAY_MS)
     told = []
     for step in range(1, 10):
         told += members_told(alpha.done(e.DiskChanged(True, True, 1 << 40, (1 << 39) + (step << 30))))
-        told += members_told(alpha.tick(RESTATE_MS_MIN))
+        told += members_told(alpha.tick(ADVERTISE_DELAY_MS))
     assert told == []
 
 
 def test_a_backlog_that_clears_at_once_is_never_advertised() -> None:
     alpha = ready("beta", "gamma")
-    alpha.tick(RESTATE_MS_MIN)
-    alpha.tick(RESTATE_MS_MIN)
+    alpha.tick(ADVERTISE_DELAY_MS)
+    alpha.tick(ADVERTISE_DELAY_MS)
     told = []
     for number in range(10):
         made = alpha.accepted(f"{NAME}-{number}", 5)
-        told += members_told(alpha.tick(RESTATE_MS_MIN // 2))
+        told += members_told(alpha.tick(ADVERTISE_DELAY_MS // 2))
         alpha.receipt("beta", made)
         alpha.receipt("gamma", made)
-        told += members_told(alpha.tick(RESTATE_MS_MIN // 2))
+        told += members_told(alpha.tick(ADVERTISE_DELAY_MS // 2))
     assert told == []
 
 
 def test_our_member_row_is_advertised_again_after_its_commit_fails() -> None:
     alpha = ready("beta")
-    alpha.tick(RESTATE_MS_MIN)
+    alpha.tick(ADVERTISE_DELAY_MS)
     alpha.handle(e.DiskChanged(True, True, 1 << 40, 2 << 35))
     alpha.tick(1)
-    alpha.now_ms += RESTATE_MS_MIN
+    alpha.now_ms += ADVERTISE_DELAY_MS
     alpha.handle(e.Timer("tick"))
     alpha.fail()
     alpha.tick(1)
-    again = alpha.tick(RESTATE_MS_MIN)
+    again = alpha.tick(ADVERTISE_DELAY_MS)
     assert [x.used_bytes for _, told in sent(again, m.RowsMessage) for x in told.rows.members] == [2 << 35]
 
 
@@ -368,19 +369,19 @@ def test_the_data_at_risk_is_advertised() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     alpha.tick(1)
-    (row,) = members_told(alpha.tick(RESTATE_MS_MIN))
+    (row,) = members_told(alpha.tick(ADVERTISE_DELAY_MS))
     assert (row.at_risk_count, row.at_risk_bytes) == (1, made.size)
 
 
 def test_a_hello_has_the_figures_advertised_under_its_sequence_number() -> None:
     """Otherwise a new peer would have a different row under the same number, which no comparison could detect."""
     alpha = ready("beta")
-    alpha.tick(RESTATE_MS_MIN)
+    alpha.tick(ADVERTISE_DELAY_MS)
     told = alpha.core.members.hello(1).member
     alpha.accepted(NAME, 5)
     alpha.tick(1)
     assert alpha.core.members.hello(1).member == told
-    (row,) = members_told(alpha.tick(RESTATE_MS_MIN))
+    (row,) = members_told(alpha.tick(ADVERTISE_DELAY_MS))
     assert alpha.core.members.hello(1).member == row != told
 
 

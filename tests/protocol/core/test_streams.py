@@ -690,7 +690,7 @@ def test_an_old_retirement_stays_while_it_links_a_writer_to_a_snapshot():
 
 def test_a_node_asks_only_one_of_its_older_peers_for_the_retired_records_that_they_keep():
     bench, _ = after_beta()
-    bench.core.members.lacks_streams = lambda node: True
+    bench.core.members.live.lacks_streams = lambda node: True
     retired = their_part(0, 1)
     bench.told("gamma", retirement(Retirement(4, through=3), "gamma"))
     bench.tick()

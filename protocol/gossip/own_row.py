@@ -1,0 +1,136 @@
+"""Maintains this node's member row, and decides when to advertise it.
+
+Every advertised row is sent to and committed by every node, but figures such as disk usage change constantly. A change
+is therefore advertised:
+
+- at once, if it affects placement;
+- not at all, if it is only a small change in disk usage;
+- otherwise after it has lasted for `ADVERTISE_DELAY_MS`, so that a change that reverts quickly costs nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from protocol.context import Context
+from protocol.gossip.live_members import LiveMembers, placement_fields
+from protocol.values import FAILED_STORE, Batch, Member, Presence, Rows
+
+ADVERTISE_DELAY_MS = 2_000  # a change that does not affect placement is advertised after it has lasted this long
+USED_SHARE = 0.01  # smaller changes in disk usage, as a share of capacity, are not advertised
+STORE_FAILED_MS = 30_000  # a store that fails for this long stops counting; a remount takes less
+
+
+class OwnRow:
+    """Updates `LiveMembers.own`, and tracks how it differs from the row that the peers have."""
+
+    def __init__(self, ctx: Context, live: LiveMembers) -> None:
+        self.ctx = ctx
+        self._live = live
+        self._advertised = live.own  # the row that we last advertised
+        self._outdated_since_ms = 0  # since when that row has been outdated; 0 while it is current
+        self._failing_since_ms = 0  # since when our store has been failing; 0 while it works
+
+    def boot(self) -> None:
+        """Continue from the row of an earlier run, so that an unchanged row is not advertised again."""
+        stored = self.ctx.catalog.member(self.ctx.node)
+        if stored is not None:
+            self._advertised = stored
+            self.ctx.has_new_store = stored.store != self.ctx.store
+            self._live.own = replace(stored, store=self.ctx.store, presence=Presence.IN)
+
+    def on_fleet_changed(self) -> None:
+        """Copy our settings from the hosts file. The caller then clears the caches of `LiveMembers`."""
+        host = self.ctx.host
+        own = self._live.own
+        self._live.own = replace(
+            own,
+            address=host.dial_address or own.address,
+            role=host.role,
+            provider=host.provider or "",
+            domain=self.ctx.fleet.domain(self.ctx.node),
+            ephemeral=host.ephemeral,
+            excluded=host.excluded,
+            policy_hash=self.ctx.fleet.hash[:16],
+        )
+
+    def update(self, **fields: object) -> None:
+        """Set fields of our row. Peers get the change with the next advertisement."""
+        old = self._live.own
+        if all(getattr(old, name) == value for name, value in fields.items()):
+            return
+        new = replace(old, **fields)  # type: ignore[arg-type]  # field names are checked by the callers' tests
+        self._live.own = new
+        if placement_fields(old) != placement_fields(new):
+            self._live.invalidate(new)
+
+    def update_disk(self, capacity_bytes: int, used_bytes: int, is_failing: bool) -> None:
+        """Record our disk's capacity and usage. A store that is marked as failed stays so until it works again."""
+        if not is_failing:
+            self._failing_since_ms = 0
+        elif not self._failing_since_ms:
+            self._failing_since_ms = self.ctx.now_ms
+        if not (is_failing and self._live.own.failed):
+            self.update(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
+
+    @property
+    def is_store_failing(self) -> bool:
+        return self._failing_since_ms != 0
+
+    def tick(self) -> None:
+        """Mark our store as failed once it has been failing for `STORE_FAILED_MS`."""
+        if self.is_store_failing and self.ctx.now_ms - self._failing_since_ms >= STORE_FAILED_MS:
+            capacity_bytes, used_bytes = FAILED_STORE
+            self.update(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
+
+    def take_advertisement(self) -> Batch | None:
+        """Return a batch with our changed row if it is due. The caller commits the batch, and then gossips it."""
+        now_ms = self.ctx.now_ms
+        if not self._is_outdated():
+            self._outdated_since_ms = 0
+            return None
+        if not self._outdated_since_ms:
+            self._outdated_since_ms = now_ms
+        urgent = placement_fields(self._live.own) != placement_fields(self._advertised)
+        if not urgent and now_ms - self._outdated_since_ms < ADVERTISE_DELAY_MS:
+            return None
+        row = replace(self._live.own, seq=self.ctx.clock.stamp(now_ms))
+        self._live.own = row
+        self._advertised = row
+        self._outdated_since_ms = 0
+        return Batch(Rows(members=(row,)))
+
+    def _is_outdated(self) -> bool:
+        """Whether our row differs from the advertised one by more than a small change in disk usage."""
+        own = self._live.own
+        advertised = self._advertised
+        if own == advertised:
+            return False
+        # Writers use a full disk's figure to decide how much history to delete, so that figure is more exact.
+        share = USED_SHARE if own.accepting else USED_SHARE / 10
+        if abs(own.used_bytes - advertised.used_bytes) > share * own.capacity_bytes:
+            return True
+        return replace(own, used_bytes=advertised.used_bytes) != advertised
+
+    def on_commit_failed(self, batch: Batch) -> None:
+        """Repeat an advertisement whose commit has failed, unless a later one has replaced it."""
+        if self._advertised in batch.rows.members:
+            self.advertise_again()
+
+    def on_received(self, row: Member) -> None:
+        """Advertise our row again if a peer has sent one with a higher sequence number, from an earlier run."""
+        if row.seq > self._live.own.seq:
+            self.advertise_again()
+
+    def advertise_again(self) -> None:
+        """Mark the advertised row as outdated, although no field has changed."""
+        self._advertised = replace(self._advertised, seq=0)
+
+    def for_handshake(self) -> Member:
+        """Return our row with the usage figures that were advertised under its sequence number."""
+        return replace(
+            self._live.own,
+            used_bytes=self._advertised.used_bytes,
+            at_risk_count=self._advertised.at_risk_count,
+            at_risk_bytes=self._advertised.at_risk_bytes,
+        )
