@@ -1,5 +1,8 @@
 """Chooses the node that makes a backup, as a pure function of replicated state.
 
+Many nodes can reach a backup's destination. Only one should pay for each upload, and another must take over if that
+node fails, although no node leads.
+
 For a scheduled backup, every node ranks the eligible nodes by price and by a hash of the destination and the scheduled
 time. The first node that has not failed runs it. Each node reports its attempt in its own control record,
 `spore/external/<key>/<node>`. If that node stays silent or goes down, the next one takes over.
@@ -29,8 +32,7 @@ from protocol.values import NodeId, Record, State
 
 START_SECONDS = 180  # each node in the ranking has this long to start before the next takes over
 SILENT_SECONDS = 600  # a running attempt reports every minute; after this long without a report it has failed
-WHY_CHARACTERS_MAX = 300
-RUNNING, DONE, FAILED = "running", "done", "failed"
+WHY_CHARACTERS_MAX = 300  # an error message must fit in a record's metadata
 AT_ONCE = 0  # the `occurrence` of attempts for a live bucket
 UPLOADERS = 3  # nodes that track one version; if all are gone, a scan of all records finds it
 DURABLE_SECONDS = 20.0  # an upload waits this long at most for replication, which has the uplink first
@@ -42,30 +44,41 @@ BACKLOG_SECONDS = 3600.0  # the same while that uploader reports that it is busy
 _PREFIX = f"{RESERVED_KIND}/external/"
 _NO_PRICES: Mapping[NodeId, float | None] = {}
 
+# The states of an attempt, as its control record spells them.
+RUNNING = "running"
+DONE = "done"
+FAILED = "failed"
+
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
     """The status of one node's attempt at one scheduled backup. Times are seconds since 1970."""
 
     node: NodeId
-    occurrence: int
-    state: str
-    at: int
-    files: int = 0  # uploaded and verified
-    size_bytes: int = 0
+    occurrence: int  # the scheduled time of the backup, or `AT_ONCE`
+    state: str  # `RUNNING`, `DONE` or `FAILED`
+    at: int  # when the node reported this status
+    files: int = 0  # the number of files that were uploaded and verified
+    size_bytes: int = 0  # their total size
     left: int = 0  # files not uploaded, because no node has them now or they changed
-    why: Reason = NO_REASON
+    why: Reason = NO_REASON  # the error, if there was one
     sending: tuple[str, ...] = ()  # the `mark_of` each large version being uploaded
+
+    def is_active(self, now: int) -> bool:
+        """Whether the attempt is running and has reported recently."""
+        return self.state == RUNNING and now - self.at < SILENT_SECONDS
 
     @property
     def meta(self) -> tuple[tuple[str, str | int], ...]:
+        """The metadata of the attempt's control record."""
+        sending = [("sending", " ".join(self.sending))] if self.sending else []
         return (
             ("at", self.at),
             ("bytes", self.size_bytes),
             ("files", self.files),
             ("left", self.left),
             ("occurrence", self.occurrence),
-            *([("sending", " ".join(self.sending))] if self.sending else []),
+            *sending,
             ("state", self.state),
             ("why", self.why[:WHY_CHARACTERS_MAX]),
         )
@@ -84,13 +97,15 @@ def record_name(key: str, node: NodeId) -> str:
 def attempt_of(record: Record) -> Attempt | None:
     """Parse the control record of an attempt. Returns None if it is malformed."""
     meta = dict(record.meta)
-    node = record.name.rpartition("/")[2]
+    _, _, node = record.name.rpartition("/")
     numbers = [meta.get(name) for name in ("occurrence", "at", "files", "bytes", "left")]
     if record.state is not State.LIVE or record.origin != node or not all(type(n) is int for n in numbers):
         return None
     occurrence, at, files, size_bytes, left = (int(number or 0) for number in numbers)
-    why, sending = Reason(Code.TRANSFER_FAILED, str(meta.get("why", ""))), tuple(str(meta.get("sending", "")).split())
-    return Attempt(node, occurrence, str(meta.get("state")), at, files, size_bytes, left, why, sending)
+    state = str(meta.get("state"))
+    why = Reason(Code.TRANSFER_FAILED, str(meta.get("why", "")))
+    sending = str(meta.get("sending", "")).split()
+    return Attempt(node, occurrence, state, at, files, size_bytes, left, why, tuple(sending))
 
 
 def runner(
@@ -105,28 +120,30 @@ def runner(
     tried = {attempt.node: attempt for attempt in attempts if attempt.occurrence == occurrence}
     if any(attempt.state == DONE for attempt in tried.values()):
         return None
-    running = [n for n in eligible if n in tried and tried[n].state == RUNNING and now - tried[n].at < SILENT_SECONDS]
-    if running:
-        return _first(key, occurrence, running)
-    left = [node for node in _ranked(key, occurrence, eligible) if node not in tried]
-    left.sort(key=lambda node: _price_rank(prices.get(node)))
-    if not left:
+    ranked = _ranked(key, occurrence, eligible)
+    for node in ranked:  # if several nodes started before they heard of each other, the best-ranked one continues
+        if node in tried and tried[node].is_active(now):
+            return node
+
+    # The other nodes take turns, cheapest first. The last node's turn does not end.
+    untried = [node for node in ranked if node not in tried]
+    if not untried:
         return None
-    waited = max([occurrence, *(attempt.at for attempt in tried.values())])
-    return left[min(max(0, now - waited) // START_SECONDS, len(left) - 1)]
+    untried.sort(key=lambda node: _price_rank(prices.get(node)))
+    report_times = [attempt.at for attempt in tried.values()]
+    idle_since = max([occurrence, *report_times])
+    turn = max(0, now - idle_since) // START_SECONDS
+    return untried[min(turn, len(untried) - 1)]
 
 
 def _ranked(key: str, occurrence: int, nodes: Iterable[NodeId]) -> list[NodeId]:
-    about = blake2b(f"{key}\0{occurrence}".encode(), digest_size=32).digest()
-    return sorted(nodes, key=lambda node: (weight(about, node), node))
-
-
-def _first(key: str, occurrence: int, nodes: Iterable[NodeId]) -> NodeId:
-    """Choose the node that continues if several started before they heard of each other."""
-    return _ranked(key, occurrence, nodes)[0]
+    """Order nodes by a rendezvous hash, which differs for each destination and scheduled time."""
+    seed = blake2b(f"{key}\0{occurrence}".encode(), digest_size=32).digest()
+    return sorted(nodes, key=lambda node: (weight(seed, node), node))
 
 
 def _price_rank(price: float | None) -> float:
+    """Return a sort key that puts an unknown price last."""
     return math.inf if price is None else price
 
 
@@ -140,28 +157,36 @@ def path_in(storage: ExternalStorage, record: Record, per_node: bool) -> str | N
     name = called(record.name)
     if not storage.folder:
         return name
-    path = name.partition("/")[2]
-    writer, slash, path = path.partition("/") if per_node else ("", "", path)
+
+    # The name is KIND/PATH, or KIND/WRITER/PATH if `per_node`. The result omits the kind and the backed-up folder.
+    _, _, path = name.partition("/")
+    prefix = ""
+    if per_node:
+        writer, slash, path = path.partition("/")
+        prefix = writer + slash
     if path != storage.folder and not path.startswith(f"{storage.folder}/"):
         return None
-    return writer + slash + (path[len(storage.folder) + 1 :] or path.rpartition("/")[2])
+    below_folder = path[len(storage.folder) + 1 :]
+    _, _, base_name = path.rpartition("/")
+    return prefix + (below_folder or base_name)
 
 
 def mark_of(record: Record) -> str:
     """Return a short id of a version."""
-    said = f"{record.name}\0{record.hlc}\0{record.origin}\0".encode() + record.digest
-    return blake2b(said, digest_size=8).hexdigest()
+    identity = f"{record.name}\0{record.hlc}\0{record.origin}\0".encode() + record.digest
+    return blake2b(identity, digest_size=8).hexdigest()
 
 
 class Uploader(NamedTuple):
-    """A live node that can reach a bucket, and its price per gigabyte to that bucket."""
+    """A live node that can reach a bucket."""
 
     node: NodeId
-    price: float | None = None
-    ephemeral: bool = False
+    price: float | None = None  # per gigabyte from the node to the bucket, or None if it is unknown
+    ephemeral: bool = False  # whether the machine may vanish at any time
 
     @property
     def rank(self) -> tuple[float, bool]:
+        """A sort key: cheaper nodes first, and then persistent ones."""
         return _price_rank(self.price), self.ephemeral
 
 
@@ -169,9 +194,10 @@ class Uploaders:
     """The nodes that can upload to one bucket, ranked by price. A lookup takes constant time in their number."""
 
     def __init__(self, able: Iterable[Uploader]) -> None:
-        self._ranked = sorted(able, key=lambda each: (each.rank, each.node))
+        self._ranked = sorted(able, key=lambda each: (each.rank, each.node))  # best first
         self._by_node = {each.node: each for each in self._ranked}
-        self._best = sum(each.rank == self._ranked[0].rank for each in self._ranked)
+        # The number of nodes that share the best rank.
+        self._best_count = sum(each.rank == self._ranked[0].rank for each in self._ranked)
 
     def of(self, record: Record, holders: Collection[NodeId]) -> list[NodeId]:
         """Return a version's uploaders in order.
@@ -179,12 +205,15 @@ class Uploaders:
         Holders come first, because other nodes must fetch the data: the cheapest, then persistent ones, then the
         origin, then by hash.
         """
-        having = [self._by_node[node] for node in dict.fromkeys(holders) if node in self._by_node]
-        having.sort(key=lambda each: (each.rank, each.node != record.origin, weight(record.digest, each.node)))
-        start = int(mark_of(record), 16) % max(1, self._best)
-        best = [self._ranked[(start + at) % self._best] for at in range(min(self._best, UPLOADERS))]
-        others = [*best, *self._ranked[self._best : self._best + UPLOADERS]]
-        return list(dict.fromkeys(each.node for each in (*having, *others)))[:UPLOADERS]
+        holding = [self._by_node[node] for node in dict.fromkeys(holders) if node in self._by_node]
+        holding.sort(key=lambda each: (each.rank, each.node != record.origin, weight(record.digest, each.node)))
+        # Each version starts at another of the best-ranked nodes, which spreads the uploads over them.
+        start = int(mark_of(record), 16)
+        count = min(self._best_count, UPLOADERS)
+        best = [self._ranked[(start + offset) % self._best_count] for offset in range(count)]
+        next_best = self._ranked[self._best_count : self._best_count + UPLOADERS]
+        distinct = dict.fromkeys(uploader.node for uploader in holding + best + next_best)
+        return list(distinct)[:UPLOADERS]
 
 
 def stream_uploaders(
@@ -194,12 +223,15 @@ def stream_uploaders(
 
     `holders` are the nodes that placement chooses. They come before the origin, which deletes its disposable parts.
     """
-    about = blake2b(stream.encode(), digest_size=32).digest()
+    seed = blake2b(stream.encode(), digest_size=32).digest()
 
-    def order(each: Uploader) -> tuple[bool, tuple[float, bool], bool, bytes]:
-        return each.node not in {*holders, origin}, each.rank, each.node == origin, weight(about, each.node)
+    def order(uploader: Uploader) -> tuple[bool, tuple[float, bool], bool, bytes]:
+        must_fetch = uploader.node not in {*holders, origin}
+        is_origin = uploader.node == origin
+        return must_fetch, uploader.rank, is_origin, weight(seed, uploader.node)
 
-    return [each.node for each in sorted(able, key=order)[:UPLOADERS]]
+    ranked = sorted(able, key=order)
+    return [uploader.node for uploader in ranked[:UPLOADERS]]
 
 
 def can_upload(attempt: Attempt | None) -> bool:
@@ -208,6 +240,8 @@ def can_upload(attempt: Attempt | None) -> bool:
 
 
 class Step(enum.Enum):
+    """This node's next action for one version and one bucket."""
+
     WAIT = "wait"  # and call `step` again later
     LOOK = "look"  # check whether the bucket has it: it is another node's turn
     UPLOAD = "upload"  # unless the bucket has it
@@ -217,30 +251,40 @@ class Step(enum.Enum):
 class Due(NamedTuple):
     """The state of a version that may still have to be uploaded to a bucket."""
 
-    mark: str
-    uploaders: Sequence[NodeId]
+    mark: str  # the `mark_of` the version
+    uploaders: Sequence[NodeId]  # the responsible nodes, in the order of their turns
     waited_seconds: float  # since this node learned of it
-    own: bool = False  # it was accepted here
+    own: bool = False  # whether this node is its origin
     settled: bool = True  # it is durable in the fleet, or cannot become so
     still_open: bool = False  # its file is still being written
-    asked_seconds: float | None = None  # how long a local user has waited for it
+    asked_seconds: float | None = None  # how long a local user has waited for it, or None if no user waits
     behind_seconds: float = 0.0  # for an open file: the time since any version of it was uploaded
 
 
 def step(node: NodeId, due: Due, attempts: Mapping[NodeId, Attempt], now: int) -> Step:
     """Decide whether this node uploads a version, checks the bucket, waits, or leaves it to other nodes."""
-    asked = due.asked_seconds is not None
-    if not (asked or due.own or node in due.uploaders):
-        return Step.FORGET
-    if not asked and due.own and due.behind_seconds >= OPEN_SECONDS_MAX:
-        return Step.UPLOAD  # it would be superseded before another node's turn
-    if not asked and due.waited_seconds < max(DURABLE_SECONDS * (not due.settled), OPEN_SECONDS * due.still_open):
-        return Step.WAIT
-    working = [each for each in attempts.values() if each.state == RUNNING and now - each.at < SILENT_SECONDS]
-    if any(due.mark in each.sending for each in working):
+    if due.asked_seconds is None:
+        if not due.own and node not in due.uploaders:
+            return Step.FORGET
+        if due.own and due.behind_seconds >= OPEN_SECONDS_MAX:
+            return Step.UPLOAD  # it would be superseded before another node's turn
+        replication_seconds = 0 if due.settled else DURABLE_SECONDS
+        writer_seconds = OPEN_SECONDS if due.still_open else 0
+        if due.waited_seconds < max(replication_seconds, writer_seconds):
+            return Step.WAIT
+
+    active = [attempt for attempt in attempts.values() if attempt.is_active(now)]
+    if any(due.mark in attempt.sending for attempt in active):
         return Step.LOOK
-    before = due.uploaders[: due.uploaders.index(node)] if node in due.uploaders else due.uploaders
+
+    # This node uploads once the uploaders ahead of it have had their turns.
+    ahead = due.uploaders
+    if node in ahead:
+        ahead = ahead[: ahead.index(node)]
     if due.asked_seconds is not None:
-        return Step.LOOK if before and due.settled and due.asked_seconds < ASKED_SECONDS else Step.UPLOAD
-    turn_seconds = BACKLOG_SECONDS if any(each.node in before for each in working) else TURN_SECONDS
-    return Step.UPLOAD if due.waited_seconds >= len(before) * turn_seconds else Step.LOOK
+        is_our_turn = not ahead or not due.settled or due.asked_seconds >= ASKED_SECONDS
+    else:
+        has_backlog = any(attempt.node in ahead for attempt in active)
+        turn_seconds = BACKLOG_SECONDS if has_backlog else TURN_SECONDS
+        is_our_turn = due.waited_seconds >= len(ahead) * turn_seconds
+    return Step.UPLOAD if is_our_turn else Step.LOOK

@@ -1,7 +1,8 @@
 """Explains the placement of one artifact: which nodes should hold it, and why the others were skipped.
 
-It repeats the decision of `ranking` for `spore plan NAME` (the current fleet) and `spore plan --hosts FILE` (a
-hypothetical one). It is pure, so all nodes with the same state give the same explanation.
+A ranking by hash does not show an operator why a node lacks a file, or which setting would change that. This module
+repeats the decision of `ranking` with a reason for each node, for `spore plan NAME` (the current fleet) and
+`spore plan --hosts FILE` (a hypothetical one). All nodes with the same state give the same explanation.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ class NodeView:
     """One node as input to a plan: its member row, and what others know about it."""
 
     member: Member
-    alive: bool = True
-    left: bool = False
+    alive: bool = True  # the failure detector counts it as alive
+    left: bool = False  # it is down because it left on purpose
     receives: bool = True  # the hosts file lets it receive this kind
-    priority: Priority = "normal"
-    pinned: bool = False
+    priority: Priority = "normal"  # its `sync_priority`, which only orders the holders
+    pinned: bool = False  # a pin requests a copy on it
     holds: bool = False  # its store has the data now
 
     @property
@@ -38,19 +39,19 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A store that should hold the artifact, and its receiving node. `counts`: its copy counts for durability."""
+    """A store that should hold the artifact."""
 
-    node: NodeId
+    node: NodeId  # the node that receives for the store
     store: StoreId
-    domain: str
+    domain: str  # the store's failure domain
     role: str
-    counts: bool
-    holds: bool
-    why: Reason
+    counts: bool  # whether its copy counts for durability
+    holds: bool  # whether it has the data now
+    why: Reason  # why it was chosen
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class SkippedNode:
     """A node that was skipped, with the reason."""
 
     node: NodeId
@@ -61,11 +62,11 @@ class Refused:
 class Plan:
     """An artifact's placement: the chosen nodes, the skipped nodes, and whether enough stores are eligible."""
 
-    holders: tuple[Holder, ...]
-    others: tuple[Refused, ...]
-    copies: int
-    domains: int
-    enough: bool
+    holders: tuple[Holder, ...]  # the origin, then the copies that count, then the extra copies
+    others: tuple[SkippedNode, ...]  # the remaining nodes, in name order
+    copies: int  # the required number of remote copies
+    domains: int  # the number of failure domains that those copies must span
+    enough: bool  # whether at least `copies` stores are eligible
 
 
 def plan(
@@ -82,27 +83,30 @@ def plan(
 
     `job_nodes` and `lane` are those of a part of a multi-host checkpoint.
     """
-    known = {view.member.node: view for view in views}
-    can = [view.member for view in views if view.eligible and view.member.node != origin]
-    candidates = eligible(can, origin_store)
-    around = pool(
-        digest, LaneCandidates(candidates, job_nodes, lane, copies) if job_nodes else candidates, copies, 0, kind
-    )
-    first = targets(around.candidates, copies, around.domains)
-    chosen = _own(known, origin, origin_store) + _targets(known, first, kind) + _further(known, candidates, first, kind)
+    by_node = {view.member.node: view for view in views}
+    members = [view.member for view in views if view.eligible and view.member.node != origin]
+    candidates = eligible(members, origin_store)
+    in_lane = LaneCandidates(candidates, job_nodes, lane, copies) if job_nodes else candidates
+    ranked = pool(digest, in_lane, copies, kind=kind)
+    replicas = targets(ranked.candidates, copies, ranked.domains)
+
+    chosen = _origin_holder(by_node, origin, origin_store)
+    chosen += _replica_holders(by_node, replicas, kind)
+    chosen += _extra_holders(by_node, candidates, replicas, kind)
+
     holding = {holder.node for holder in chosen}
-    skipped = sorted(known.keys() - holding)
-    others = tuple(
-        Refused(node, OF_THE_JOB if in_filter(job_nodes, node) else _why_not(known, node, around, first, chosen, kind))
-        for node in skipped
-    )
-    return Plan(tuple(chosen), others, copies, around.domains, around.enough)
+    skipped = []
+    for node in sorted(by_node.keys() - holding):
+        why = OF_THE_JOB if in_filter(job_nodes, node) else _why_skipped(by_node[node], ranked, replicas, chosen, kind)
+        skipped.append(SkippedNode(node, why))
+    return Plan(tuple(chosen), tuple(skipped), copies, ranked.domains, ranked.enough)
 
 
 def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[NodeView]:
     """Return the placement inputs of these members for one artifact kind, assuming that all are alive."""
     return [
-        NodeView(m, receives=fleet.receives(m.node, kind), priority=fleet.host(m.node).sync_priority) for m in members
+        NodeView(member, receives=fleet.receives(member.node, kind), priority=fleet.host(member.node).sync_priority)
+        for member in members
     ]
 
 
@@ -116,7 +120,7 @@ def _hypothetical_member(fleet: Fleet, node: NodeId) -> Member:
     store = blake2b((host.nfs_group or node).encode(), digest_size=STORE_BYTES).digest()
     return Member(
         node,
-        1,
+        seq=1,
         role=host.role,
         provider=host.provider or "",
         domain=fleet.domain(node),
@@ -127,41 +131,46 @@ def _hypothetical_member(fleet: Fleet, node: NodeId) -> Member:
     )
 
 
-def _own(known: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[Holder]:
-    own = known.get(origin)
+def _origin_holder(by_node: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[Holder]:
+    """Return the origin as a holder, unless it is excluded or does not receive the kind."""
+    own = by_node.get(origin)
     if own is None or own.member.excluded or not own.receives:
         return []
-    return [_holder(own, store, False, Reason(Code.SELECTED, "it is the origin; its copy does not count as a replica"))]
+    why = Reason(Code.SELECTED, "it is the origin; its copy does not count as a replica")
+    return [_holder(own, store, why)]
 
 
-def _targets(known: dict[NodeId, NodeView], first: Sequence[PlacementCandidate], kind: Kind) -> list[Holder]:
-    found = []
-    for candidate in first:
+def _replica_holders(
+    by_node: dict[NodeId, NodeView], replicas: Sequence[PlacementCandidate], kind: Kind
+) -> list[Holder]:
+    """Return the nodes whose copies make the artifact durable, in order of priority."""
+    holders = []
+    for candidate in replicas:
         role = f", and the kind wants every {candidate.role} node" if wanted_by_role(kind, candidate.role) else ""
         lasting = "it is ephemeral, but persistent nodes are too few" if candidate.ephemeral else "it is persistent"
         why = Reason(Code.SELECTED, f"one of the copies that make it durable: {lasting}{role}")
-        found.append(_holder(known[candidate.node], candidate.store, True, why))
-    return sorted(found, key=lambda holder: PRIORITIES.index(known[holder.node].priority))
+        holders.append(_holder(by_node[candidate.node], candidate.store, why, counts=True))
+    return sorted(holders, key=lambda holder: PRIORITIES.index(by_node[holder.node].priority))
 
 
-def _further(
-    known: dict[NodeId, NodeView],
+def _extra_holders(
+    by_node: dict[NodeId, NodeView],
     candidates: Iterable[PlacementCandidate],
-    first: Sequence[PlacementCandidate],
+    replicas: Sequence[PlacementCandidate],
     kind: Kind,
 ) -> list[Holder]:
     """Return the nodes that get an extra copy, beyond `min_copies`, because of the kind's strategy or a pin."""
-    taken = {candidate.store for candidate in first}
-    found = []
+    taken = {candidate.store for candidate in replicas}
+    holders = []
     for candidate in candidates:
-        view = known[candidate.node]
+        view = by_node[candidate.node]
         if candidate.store in taken:
             continue
         if wanted_by_role(kind, candidate.role):
-            found.append(_holder(view, candidate.store, False, _by_strategy(kind, candidate.role)))
+            holders.append(_holder(view, candidate.store, _by_strategy(kind, candidate.role)))
         elif view.pinned:
-            found.append(_holder(view, candidate.store, False, Reason(Code.PINNED, "it is pinned there")))
-    return sorted(found, key=lambda holder: (PRIORITIES.index(known[holder.node].priority), holder.node))
+            holders.append(_holder(view, candidate.store, Reason(Code.PINNED, "it is pinned there")))
+    return sorted(holders, key=lambda holder: (PRIORITIES.index(by_node[holder.node].priority), holder.node))
 
 
 def _by_strategy(kind: Kind, role: str) -> Reason:
@@ -169,32 +178,32 @@ def _by_strategy(kind: Kind, role: str) -> Reason:
     return Reason(Code.SELECTED, why)
 
 
-def _holder(view: NodeView, store: StoreId, counts: bool, why: Reason) -> Holder:
+def _holder(view: NodeView, store: StoreId, why: Reason, counts: bool = False) -> Holder:
     member = view.member
     return Holder(member.node, store, member.domain, member.role, counts, view.holds, why)
 
 
-def _why_not(
-    known: dict[NodeId, NodeView],
-    node: NodeId,
-    around: Pool,
-    first: Sequence[PlacementCandidate],
+def _why_skipped(
+    view: NodeView,
+    ranked: Pool,
+    replicas: Sequence[PlacementCandidate],
     chosen: Sequence[Holder],
     kind: Kind,
 ) -> Reason:
-    view = known[node]
-    if ineligible := _cannot(view, kind):
+    """Return the first reason that prevents a node from holding a copy."""
+    if ineligible := _why_ineligible(view, kind):
         return ineligible
     root_peers = [holder.node for holder in chosen if holder.store == view.member.store]
     if root_peers:
         return Reason(Code.SHARED_ROOT, f"it shares the store of {root_peers[0]}, which holds the copy for both")
-    stores = [candidate.store for candidate in around.candidates]
+    stores = [candidate.store for candidate in ranked.candidates]
     if view.member.store not in stores:
-        return Reason(Code.NOT_SELECTED, f"it is ephemeral, and {around.copies} or more persistent stores are eligible")
-    return Reason(Code.NOT_SELECTED, _outranked(view.member, stores.index(view.member.store), around, first, kind))
+        return Reason(Code.NOT_SELECTED, f"it is ephemeral, and {ranked.copies} or more persistent stores are eligible")
+    rank = stores.index(view.member.store)
+    return Reason(Code.NOT_SELECTED, _why_outranked(view.member, rank, ranked, replicas, kind))
 
 
-def _cannot(view: NodeView, kind: Kind) -> Reason:
+def _why_ineligible(view: NodeView, kind: Kind) -> Reason:
     if view.member.excluded:
         return Reason(Code.EXCLUDED, "it is excluded from sync")
     if not view.receives:
@@ -203,14 +212,16 @@ def _cannot(view: NodeView, kind: Kind) -> Reason:
         return Reason(Code.PEER_LEAVING, "it said goodbye")
     if not view.alive:
         return Reason(Code.PEER_UNREACHABLE, "it is down")
-    return NO_REASON if view.member.accepting else Reason(Code.PEER_NOT_ACCEPTING, "its disk is at its cap, or failed")
+    if not view.member.accepting:
+        return Reason(Code.PEER_NOT_ACCEPTING, "its disk is at its cap, or failed")
+    return NO_REASON
 
 
-def _outranked(member: Member, before: int, around: Pool, first: Sequence[PlacementCandidate], kind: Kind) -> str:
-    """Return why an eligible node was not chosen."""
+def _why_outranked(member: Member, rank: int, ranked: Pool, replicas: Sequence[PlacementCandidate], kind: Kind) -> str:
+    """Return why an eligible node was not chosen. `rank` is the number of better stores."""
     if kind.strategy == "pull":
         return "further copies of this kind are made on request only: use `spore get` or `spore pin`"
     roles = f"its role {member.role} is not among {', '.join(kind.roles)}; " if kind.roles else ""
-    if before < len(first) and member.domain in {candidate.domain for candidate in first}:
-        return f"{roles}its domain {member.domain} has a copy already, and copies must span {around.domains} domains"
-    return f"{roles}{before} stores come before it, and {around.copies} make it durable"
+    if rank < len(replicas) and member.domain in {candidate.domain for candidate in replicas}:
+        return f"{roles}its domain {member.domain} has a copy already, and copies must span {ranked.domains} domains"
+    return f"{roles}{rank} stores come before it, and {ranked.copies} make it durable"

@@ -1,8 +1,13 @@
 """Places the parts of a checkpoint that several hosts write at once.
 
-The hosts of a job tend to die together, so they hold copies for each other only while other stores are too few. The
-other stores are dealt into disjoint groups, and a part's lane selects one. Hosts therefore share no holder's downlink
-while there are enough holders, and a checkpoint is on at most one group per host.
+Ordinary placement would cause two problems:
+
+- The hosts of a job tend to die together. They therefore hold copies for each other only if other stores are too few.
+- The hosts upload at the same moment, and would compete for the holders' downlinks. The other stores are therefore
+  divided into disjoint groups, and a part's *lane* number selects one group. Hosts share no holder while there are
+  enough holders, and a checkpoint is on at most one group per host.
+
+A record has no space for the names of all hosts, so it describes them with a Bloom filter, `job_nodes`.
 """
 
 from __future__ import annotations
@@ -12,18 +17,25 @@ from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
 
-from protocol.placement.ranking import CandidateTable, PlacementCandidate, PlacementCandidates, targets
+from protocol.placement.ranking import CandidateTable, PlacementCandidate, PlacementCandidates, count_domains, targets
 
 JOB_DOMAIN = "\0job"  # the failure domain of a job's hosts; no real one has this name
-HASHES = 8
+HASHES = 8  # the bits that one name sets in the filter
+HASH_BYTES = 4  # the hash bytes that select one of those bits
+BITS_PER_DIGIT = 4  # the filter is hexadecimal text
 DIGITS_PER_NODE = 8  # 32 bits, with which one in 170,000 other nodes is taken for a host
-DIGITS_MIN, DIGITS_MAX = 16, 800  # a record's metadata is limited; with 400 hosts, one in 40 other nodes is left out
+DIGITS_MIN = 16  # the size for two nodes
+DIGITS_MAX = 800  # a record's metadata is limited; with 400 hosts, one in 40 other nodes is left out
 
 
 def filter_of(names: Collection[str], digits_max: int = DIGITS_MAX) -> str:
     """Return a Bloom filter of names, in hexadecimal. For a job's nodes, a false positive only costs one holder."""
-    digits = min(digits_max, max(DIGITS_MIN, DIGITS_PER_NODE * len(set(names))))
-    return f"{sum({1 << bit for name in names for bit in _bits(name, 4 * digits)}):0{digits}x}"
+    ideal_digits = DIGITS_PER_NODE * len(set(names))
+    digits = min(digits_max, max(DIGITS_MIN, ideal_digits))
+    bits = 0
+    for name in names:
+        bits |= _mask(name, digits)
+    return f"{bits:0{digits}x}"
 
 
 @lru_cache(maxsize=4096)  # placement asks about every member for every part
@@ -33,12 +45,19 @@ def in_filter(text: str, name: str) -> bool:
         bits = int(text, 16)
     except ValueError:
         return False
-    return bits > 0 and all(bits >> bit & 1 for bit in _bits(name, 4 * len(text)))
+    mask = _mask(name, len(text))
+    return bits > 0 and (bits & mask) == mask
 
 
-def _bits(name: str, count: int) -> list[int]:
-    hashed = blake2b(name.encode(errors="replace"), digest_size=4 * HASHES).digest()
-    return [int.from_bytes(hashed[at : at + 4]) % count for at in range(0, len(hashed), 4)]
+def _mask(name: str, digits: int) -> int:
+    """Return the bits that a name sets in a filter of this length."""
+    hashed = blake2b(name.encode(errors="replace"), digest_size=HASH_BYTES * HASHES).digest()
+    mask = 0
+    for start in range(0, len(hashed), HASH_BYTES):
+        number = int.from_bytes(hashed[start : start + HASH_BYTES])
+        position = number % (BITS_PER_DIGIT * digits)
+        mask |= 1 << position
+    return mask
 
 
 class LaneCandidates(PlacementCandidates):
@@ -55,54 +74,73 @@ class LaneCandidates(PlacementCandidates):
     def __init__(
         self, eligible: Iterable[PlacementCandidate], job_nodes: str, lane: int, copies: int, has_others: bool = False
     ) -> None:
-        everyone = list(eligible)
-        self._insufficient = job_nodes if has_others else ""
-        self._lane, self._outside = lane, sum(not in_filter(job_nodes, candidate.node) for candidate in everyone)
-        self._job_nodes, self._needs_hosts = job_nodes if self._outside else "", self._outside < copies
-        super().__init__(CandidateTable(filter(None, map(self.admitted, everyone))))
+        stores = list(eligible)
+        outside = [candidate for candidate in stores if not in_filter(job_nodes, candidate.node)]
+        self._job_nodes = job_nodes  # the Bloom filter of the job's hosts
+        self._lane = lane  # selects the group of stores
+        self._outside = len(outside)  # the number of eligible stores outside the job
+        self._needs_hosts = self._outside < copies  # whether the hosts must hold some of the copies
+        self._needs_outside_copy = has_others  # whether copies on the hosts alone are not durable
+        super().__init__(CandidateTable(self._admit_all(stores)))
 
     @property
     def has_only_hosts(self) -> bool:
         return not self._outside
 
     def survives_job(self, holders: Iterable[PlacementCandidate]) -> bool:
-        return not self._insufficient or not all(in_filter(self._insufficient, holder.node) for holder in holders)
+        if not (self._job_nodes and self._needs_outside_copy):
+            return True
+        return any(not in_filter(self._job_nodes, holder.node) for holder in holders)
 
     def admitted(self, holder: PlacementCandidate) -> PlacementCandidate | None:
-        if not in_filter(self._job_nodes, holder.node):
+        if self.has_only_hosts or not in_filter(self._job_nodes, holder.node):
             return holder
-        return holder._replace(domain=JOB_DOMAIN, ephemeral=True) if self._needs_hosts else None
+        if self._needs_hosts:
+            return holder._replace(domain=JOB_DOMAIN, ephemeral=True)
+        return None
+
+    def _admit_all(self, holders: Iterable[PlacementCandidate]) -> list[PlacementCandidate]:
+        return [holder for holder in map(self.admitted, holders) if holder is not None]
 
     def countable(self, receipts: Iterable[PlacementCandidate], copies: int) -> list[PlacementCandidate]:
-        admitted = list(filter(None, map(self.admitted, receipts)))
-        hosts = [candidate for candidate in admitted if candidate.domain == JOB_DOMAIN]
-        return [c for c in admitted if c.domain != JOB_DOMAIN] + hosts[: max(0, copies - self._outside)]
+        """Return the receipts from outside the job, and those of as many hosts as the other stores cannot replace."""
+        admitted = self._admit_all(receipts)
+        hosts = [receipt for receipt in admitted if receipt.domain == JOB_DOMAIN]
+        outside = [receipt for receipt in admitted if receipt.domain != JOB_DOMAIN]
+        copies_on_hosts = max(0, copies - self._outside)
+        return outside + hosts[:copies_on_hosts]
 
     def arranged(
         self, ranked: list[PlacementCandidate], tier: Callable[[PlacementCandidate], object], copies: int
     ) -> list[PlacementCandidate]:
+        """Put the hosts last. In the tier that has more stores than are needed, put this lane's group first."""
         arranged: list[PlacementCandidate] = []
         outside_first = sorted(ranked, key=lambda candidate: candidate.domain == JOB_DOMAIN)
         for _, members in groupby(outside_first, lambda candidate: (candidate.domain == JOB_DOMAIN, tier(candidate))):
-            equals, wanted = tuple(members), copies - len(arranged)
-            if 0 < wanted < len(equals):
-                start, equals = self._lane * wanted % len(equals), _dealt(equals, wanted)
-                equals = equals[start:] + equals[:start]
-            arranged += equals
+            stores = tuple(members)
+            needed = copies - len(arranged)
+            if 0 < needed < len(stores):
+                grouped = _in_groups(stores, needed)
+                start = (self._lane * needed) % len(stores)
+                stores = grouped[start:] + grouped[:start]
+            arranged += stores
         return arranged
 
 
 @lru_cache(maxsize=16)  # the result is the same for all parts of a job until its members change
-def _dealt(ranked: tuple[PlacementCandidate, ...], size: int) -> tuple[PlacementCandidate, ...]:
+def _in_groups(ranked: tuple[PlacementCandidate, ...], size: int) -> tuple[PlacementCandidate, ...]:
     """Reorder stores into consecutive groups of `size`, each over as many failure domains as are left."""
-    dealt, left = list[PlacementCandidate](), list(ranked)
-    while left:
-        group = targets(left, size, min(size, len({candidate.domain for candidate in left})))
-        dealt += group
-        left = [candidate for candidate in left if candidate not in group]
-    return tuple(dealt)
+    grouped: list[PlacementCandidate] = []
+    remaining = list(ranked)
+    while remaining:
+        domains = min(size, count_domains(remaining))
+        group = targets(remaining, size, domains)
+        grouped += group
+        remaining = [candidate for candidate in remaining if candidate not in group]
+    return tuple(grouped)
 
 
 @lru_cache(maxsize=16)  # each step of a part's replication asks again
 def in_lane(eligible: PlacementCandidates, job_nodes: str, lane: int, copies: int, has_others: bool) -> LaneCandidates:
+    """Return cached `LaneCandidates`."""
     return LaneCandidates(eligible, job_nodes, lane, copies, has_others)

@@ -18,11 +18,11 @@ PROVIDER_OF_SCHEME: Mapping[str, str] = {"s3": "aws", "gs": "gcp", "az": "azure"
 class Site(NamedTuple):
     """The location of a node or bucket. A field is empty if unknown."""
 
-    provider: str = ""
-    region: str = ""
+    provider: str = ""  # the key into the hosts file's `egress_prices`
+    region: str = ""  # the provider's name for the region
 
 
-ELSEWHERE = Site()
+ELSEWHERE = Site()  # an unknown destination, to which the sender's full price applies
 
 
 def site_of(host: Host) -> Site:
@@ -31,22 +31,30 @@ def site_of(host: Host) -> Site:
 
 def bucket_site(url: str, endpoint: str = "", region: str = "", provider: str = "") -> Site:
     """Return a bucket's site. With a custom endpoint, the provider is unknown unless it is configured."""
-    return Site(provider or ("" if endpoint else PROVIDER_OF_SCHEME.get(url.partition("://")[0], "")), region)
+    if not provider and not endpoint:
+        scheme, _, _ = url.partition("://")
+        provider = PROVIDER_OF_SCHEME.get(scheme, "")
+    return Site(provider, region)
 
 
 def price(fleet: Fleet, host: Host, to: Site = ELSEWHERE) -> float | None:
     """Return the price per gigabyte from a host to a site, or None if the hosts file has none."""
-    if host.egress_price is not None and not _is_within(site_of(host), to):
+    site = site_of(host)
+    if host.egress_price is not None and not _is_same_region(site, to):
         return host.egress_price
-    return price_from(fleet, site_of(host), to)
+    return price_from(fleet, site, to)
 
 
 def price_from(fleet: Fleet, site: Site, to: Site = ELSEWHERE) -> float | None:
     """Return the price per gigabyte from one site to another, as when a bucket is read."""
-    return 0.0 if _is_within(site, to) else dict(fleet.routing.egress_prices).get(site.provider)
+    if _is_same_region(site, to):
+        return 0.0
+    by_provider = dict(fleet.routing.egress_prices)
+    return by_provider.get(site.provider)
 
 
 def cost(size_bytes: int, per_gigabyte: float | None) -> float | None:
+    """Return the cost of a transfer, or None if its price is unknown."""
     return None if per_gigabyte is None else size_bytes * per_gigabyte / GIGABYTE
 
 
@@ -55,5 +63,5 @@ def money(amount: float) -> str:
     return "less than 0.01" if 0 < amount < 0.005 else f"{amount:,.2f}"
 
 
-def _is_within(site: Site, to: Site) -> bool:
-    return site == to and all(site)
+def _is_same_region(site: Site, to: Site) -> bool:
+    return site == to and site.provider != "" and site.region != ""

@@ -1,5 +1,8 @@
 """Chooses the stores that replicate an artifact, as a pure function of state that every node has.
 
+An artifact needs K remote copies (`copies`) that are unlikely to fail together, and few copies should move when the
+cluster changes. `pool` ranks the stores, `targets` picks from that ranking, and `durable` judges the resulting copies.
+
 A store is eligible if its node is alive, accepting, not excluded, and receives the artifact's kind. The ranking is:
 
 1. Persistent stores before ephemeral ones, which count only if fewer than K persistent stores are eligible.
@@ -25,11 +28,11 @@ from protocol.values import Digest, Member, NodeId, StoreId
 class PlacementCandidate(NamedTuple):
     """A store as placement sees it, with the node that receives for it."""
 
-    node: NodeId
-    store: StoreId
-    domain: str
-    ephemeral: bool
-    role: str = ""
+    node: NodeId  # the node that receives copies for the store
+    store: StoreId  # the nodes on one shared root have the same store, and so hold one copy
+    domain: str  # the failure domain: stores in the same one may fail together
+    ephemeral: bool  # whether the machine may vanish at any time
+    role: str = ""  # the node's role, by which a kind selects its receivers
 
 
 class CandidateTable:
@@ -37,13 +40,13 @@ class CandidateTable:
 
     def __init__(self, candidates: Iterable[PlacementCandidate]) -> None:
         self.by_store = {candidate.store: candidate for candidate in candidates}
-        self._latest: tuple[StoreId, PlacementCandidates] | None = None
+        self._last_view: dict[StoreId, PlacementCandidates] = {}  # the last result of `without`, by its argument
 
     @cached_property
     def persistent(self) -> CandidateTable:
         """The table without ephemeral candidates; the same object if there are none."""
-        lasting = [candidate for candidate in self.by_store.values() if not candidate.ephemeral]
-        return CandidateTable(lasting) if len(lasting) < len(self.by_store) else self
+        persistent = [candidate for candidate in self.by_store.values() if not candidate.ephemeral]
+        return CandidateTable(persistent) if len(persistent) < len(self.by_store) else self
 
     @cached_property
     def domains(self) -> Counter[str]:
@@ -56,13 +59,16 @@ class CandidateTable:
 
     def without(self, store: StoreId) -> PlacementCandidates:
         """Return the candidates without one store. The last result is cached, since origins repeat."""
-        if self._latest is None or self._latest[0] != store:
-            self._latest = (store, PlacementCandidates(self, self.by_store.get(store)))
-        return self._latest[1]
+        view = self._last_view.get(store)
+        if view is None:
+            view = PlacementCandidates(self, omitted=self.by_store.get(store))
+            self._last_view = {store: view}
+        return view
 
     def updated(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
         """Return a table with the candidates of these stores replaced, or removed if None."""
-        return CandidateTable(c for c in {**self.by_store, **candidates}.values() if c is not None)
+        merged = {**self.by_store, **candidates}
+        return CandidateTable(candidate for candidate in merged.values() if candidate is not None)
 
 
 class PlacementCandidates:
@@ -70,31 +76,34 @@ class PlacementCandidates:
 
     has_lanes = False  # see lanes.py, whose subclass overrides the last four methods
 
-    def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
-        self._table, self._but = table, but
+    def __init__(self, table: CandidateTable, omitted: PlacementCandidate | None = None) -> None:
+        self._table = table  # shared by all views, so that omitting a store copies nothing
+        self._omitted = omitted  # the origin's entry in that table, if it has one
 
     def __len__(self) -> int:
-        return len(self._table.by_store) - (self._but is not None)
+        return len(self._table.by_store) - (self._omitted is not None)
 
     def __iter__(self) -> Iterator[PlacementCandidate]:
-        return (candidate for candidate in self._table.by_store.values() if candidate is not self._but)
+        return (candidate for candidate in self._table.by_store.values() if candidate is not self._omitted)
 
     def at(self, store: StoreId) -> PlacementCandidate | None:
+        """Return a store's candidate, or None if the store is omitted or not eligible."""
         candidate = self._table.by_store.get(store)
-        return None if candidate is self._but else candidate
+        return None if candidate is self._omitted else candidate
 
     @cached_property
     def persistent(self) -> PlacementCandidates:
+        """The same view without the ephemeral candidates."""
         table = self._table.persistent
         if table is self._table:
             return self
-        return PlacementCandidates(table) if self._but is None else table.without(self._but.store)
+        return PlacementCandidates(table) if self._omitted is None else table.without(self._omitted.store)
 
     @cached_property
     def domains(self) -> int:
         """The number of distinct domains."""
-        alone = self._but is not None and self._table.domains[self._but.domain] == 1
-        return len(self._table.domains) - alone
+        omits_whole_domain = self._omitted is not None and self._table.domains[self._omitted.domain] == 1
+        return len(self._table.domains) - omits_whole_domain
 
     @property
     def roles(self) -> Collection[str]:
@@ -122,11 +131,11 @@ class PlacementCandidates:
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """The stores that may count for one artifact, best first, and the copies and domains that it needs."""
+    """The stores that may count for one artifact, and the copies that the artifact needs."""
 
-    candidates: tuple[PlacementCandidate, ...]
-    copies: int
-    domains: int
+    candidates: tuple[PlacementCandidate, ...]  # best first; empty in a result of `unranked`
+    copies: int  # the required number of remote copies
+    domains: int  # the number of failure domains that those copies must span
 
     @property
     def enough(self) -> bool:
@@ -142,13 +151,14 @@ def candidate_table(
 ) -> CandidateTable:
     """Return one candidate for each eligible store. In an NFS group, the first member in name order receives."""
     candidates: dict[StoreId, PlacementCandidate] = {}
-    for member in sorted(members, key=lambda m: m.node):
+    for member in sorted(members, key=lambda member: member.node):
         if member.accepting and not member.excluded and receives(member.node):
             candidates.setdefault(member.store, candidate_of(member))
     return CandidateTable(candidates.values())
 
 
 def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidates:
+    """Return the stores of these members that may hold a remote copy of an artifact from `own_store`."""
     return candidate_table(members).without(own_store)
 
 
@@ -164,45 +174,63 @@ def pool(
 ) -> Pool:
     """Rank the candidates for one artifact. If `domains` is 0, require min(copies, existing domains)."""
     counted = counting_candidates(candidates, copies)
-    order = _order(digest, counted, kind)
-    ranked = candidates.arranged(sorted(counted, key=order), lambda candidate: order(candidate)[:2], copies)
-    return Pool(tuple(ranked), copies, domains or domains_needed(counted, copies))
+    order = _StoreOrder(digest, counted.roles, kind)
+    ranked = sorted(counted, key=order.rank)
+    arranged = candidates.arranged(ranked, order.tier, copies)
+    return Pool(tuple(arranged), copies, domains or domains_needed(counted, copies))
 
 
 def unranked(candidates: PlacementCandidates, copies: int, domains: int = 0) -> Pool:
     """Return the numbers of copies and failure domains required, without the cost of ranking the stores."""
-    return Pool((), copies, domains or domains_needed(counting_candidates(candidates, copies), copies))
+    if not domains:
+        counted = counting_candidates(candidates, copies)
+        domains = domains_needed(counted, copies)
+    return Pool((), copies, domains)
 
 
-def _order(
-    digest: Digest, counted: PlacementCandidates, kind: Kind | None
-) -> Callable[[PlacementCandidate], tuple[bool, bool, bytes]]:
-    """Return the sort key that ranks candidates for one artifact, lowest first."""
-    later = {role: kind is not None and not wanted_by_role(kind, role) for role in counted.roles}
-    return lambda candidate: (candidate.ephemeral, later[candidate.role], weight(digest, candidate.store))
+class _StoreOrder:
+    """The sort keys of stores for one artifact, by the three rules at the top of this module. Lower is better."""
+
+    def __init__(self, digest: Digest, roles: Iterable[str], kind: Kind | None) -> None:
+        self._digest = digest
+        # Whether a copy on each role would be in addition to those that the kind's strategy makes anyway.
+        self._is_extra = {role: kind is not None and not wanted_by_role(kind, role) for role in roles}
+
+    def tier(self, candidate: PlacementCandidate) -> tuple[bool, bool]:
+        """Return the key by rules 1 and 2. The stores of one tier are equally suitable."""
+        return candidate.ephemeral, self._is_extra[candidate.role]
+
+    def rank(self, candidate: PlacementCandidate) -> tuple[bool, bool, bytes]:
+        """Return the key by all three rules. `tier` is inlined, because this runs for every store and record."""
+        return candidate.ephemeral, self._is_extra[candidate.role], weight(self._digest, candidate.store)
 
 
 def is_target(
     store: StoreId, digest: Digest, candidates: PlacementCandidates, copies: int, kind: Kind | None = None
 ) -> bool:
-    """Whether a store is one of the `copies` best-ranked stores, which should replicate this digest.
-
-    Every node calls this for every record, so it stops as soon as it has found enough better stores in enough domains.
-    """
+    """Whether a store is one of the `copies` best-ranked stores, which should replicate this digest."""
     counted = counting_candidates(candidates, copies)
     own = counted.at(store)
     if own is None:
         return False
-    order, domains = _order(digest, counted, kind), domains_needed(counted, copies)
-    rank, better, used = order(own), 0, dict[str, None]()
-    for candidate in () if candidates.has_lanes else counted:
-        if order(candidate) < rank:
-            better += 1
-            used[candidate.domain] = None
-            if better >= copies and len(used) >= domains:
-                return False
-    around = pool(digest, candidates, copies, domains, kind)
-    return any(candidate.store == store for candidate in targets(around.candidates, copies, domains))
+    domains = domains_needed(counted, copies)
+
+    # Every node asks this for every record, and the answer is usually no. Enough better stores in enough domains prove
+    # that without a full ranking. Lanes reorder the ranking, so this shortcut does not apply to them.
+    if not candidates.has_lanes:
+        order = _StoreOrder(digest, counted.roles, kind)
+        own_rank = order.rank(own)
+        better_stores = 0
+        better_domains: dict[str, None] = {}
+        for candidate in counted:
+            if order.rank(candidate) < own_rank:
+                better_stores += 1
+                better_domains[candidate.domain] = None
+                if better_stores >= copies and len(better_domains) >= domains:
+                    return False
+
+    ranked = pool(digest, candidates, copies, domains, kind).candidates
+    return any(candidate.store == store for candidate in targets(ranked, copies, domains))
 
 
 def counting_candidates(candidates: PlacementCandidates, copies: int) -> PlacementCandidates:
@@ -223,57 +251,69 @@ def targets(
     It follows the ranking, but skips a candidate in a used domain if the remaining copies are needed for the missing
     domains. It adds a copy if the existing ones span too few domains.
     """
-    held = {candidate.store for candidate in have}
-    used = {candidate.domain for candidate in have}
+    held_stores = {candidate.store for candidate in have}
+    used_domains = {candidate.domain for candidate in have}
     missing = lacking(copies, domains, have)
     chosen: list[PlacementCandidate] = []
     for candidate in ranked:
         if len(chosen) == missing:
             break
-        must_spread = domains - len(used) >= missing - len(chosen)
-        if candidate.store not in held and not (must_spread and candidate.domain in used):
+        must_spread = domains - len(used_domains) >= missing - len(chosen)
+        if candidate.store not in held_stores and not (must_spread and candidate.domain in used_domains):
             chosen.append(candidate)
-            used.add(candidate.domain)
+            used_domains.add(candidate.domain)
     for candidate in ranked:  # too few domains exist: reach the number of copies anyway
-        if len(held) + len(chosen) >= copies:
+        if len(held_stores) + len(chosen) >= copies:
             break
-        if candidate.store not in held and candidate not in chosen:
+        if candidate.store not in held_stores and candidate not in chosen:
             chosen.append(candidate)
     return chosen
 
 
 def lacking(copies: int, domains: int, have: Sequence[PlacementCandidate]) -> int:
     """Return how many stores must be added to `have` to reach the required copies and failure domains."""
-    return max(copies - len({c.store for c in have}), domains - len({c.domain for c in have}), 0)
+    missing_copies = copies - len({candidate.store for candidate in have})
+    missing_domains = domains - count_domains(have)
+    return max(missing_copies, missing_domains, 0)
+
+
+def count_domains(candidates: Iterable[PlacementCandidate]) -> int:
+    return len({candidate.domain for candidate in candidates})
 
 
 def durable(
     receipts: Mapping[StoreId, PlacementCandidate],
-    around: Pool,
+    required: Pool,
     candidates: PlacementCandidates,
     explicit_domains: int = 0,
 ) -> bool:
-    """Whether these remote copies reach the number of copies and failure domains that `around` requires."""
-    counting = counted(receipts, around, candidates)
+    """Whether these remote copies reach the required numbers of copies and failure domains."""
+    counting = counted(receipts, required, candidates)
     if not candidates.survives_job(counting):
         return False
-    needed = explicit_domains or around.domains
-    if not explicit_domains and len(candidates.persistent) < around.copies and not any(c.ephemeral for c in counting):
-        # Full persistent stores make up K, so ephemeral receipts do not count. Then their domains are not required.
-        needed = min(needed, len({candidate.domain for candidate in (*counting, *candidates.persistent)}))
-    return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed
+    needed = explicit_domains or required.domains
+    includes_ephemeral = len(candidates.persistent) < required.copies
+    if includes_ephemeral and not explicit_domains and not any(receipt.ephemeral for receipt in counting):
+        # `required` includes the domains of ephemeral stores. But persistent stores that are now full can make up K
+        # copies, and then no ephemeral receipt counts. Only the domains of persistent stores can be required.
+        persistent_domains = count_domains((*counting, *candidates.persistent))
+        needed = min(needed, persistent_domains)
+    return len(counting) >= required.copies and count_domains(counting) >= needed
 
 
 def counted(
-    receipts: Mapping[StoreId, PlacementCandidate], around: Pool, candidates: PlacementCandidates
+    receipts: Mapping[StoreId, PlacementCandidate], required: Pool, candidates: PlacementCandidates
 ) -> list[PlacementCandidate]:
     """Return the receipts that count: ephemeral nodes' only if there are too few persistent stores for all copies."""
-    countable = list(candidates.countable(receipts.values(), around.copies))
-    others = [r for r in countable if not r.ephemeral and candidates.persistent.at(r.store) is None]
-    all_count = len(candidates.persistent) + len({receipt.store for receipt in others}) < around.copies
-    return [candidate for candidate in countable if all_count or not candidate.ephemeral]
+    countable = list(candidates.countable(receipts.values(), required.copies))
+    persistent = [receipt for receipt in countable if not receipt.ephemeral]
+    # A store that is no longer eligible, for example because it is full, still has its copy.
+    ineligible = {receipt.store for receipt in persistent if candidates.persistent.at(receipt.store) is None}
+    persistent_stores = len(candidates.persistent) + len(ineligible)
+    return persistent if persistent_stores >= required.copies else countable
 
 
 def weight(digest: Digest, store: StoreId | NodeId) -> bytes:
     """Return the rendezvous hash of a store or node for one digest."""
-    return blake2b(digest + (store.encode() if isinstance(store, str) else store), digest_size=8).digest()
+    identity = store.encode() if isinstance(store, str) else store
+    return blake2b(digest + identity, digest_size=8).digest()

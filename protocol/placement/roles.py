@@ -1,4 +1,7 @@
-"""Explains a role that the kinds leave out."""
+"""Warns of a node whose role no kind names.
+
+Such a node joins and looks healthy, but the files that the kinds send to other roles never arrive on it.
+"""
 
 from __future__ import annotations
 

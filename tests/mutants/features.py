@@ -9,8 +9,8 @@ FEATURE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts copies in one failure domain as durable when two are required",
         "protocol/placement/ranking.py",
-        "    return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed",
-        "    return len(counting) >= around.copies and len(counting) >= needed",
+        "    return len(counting) >= required.copies and count_domains(counting) >= needed",
+        "    return len(counting) >= required.copies and len(counting) >= needed",
         "tests/protocol/test_placement.py",
     ),
     Mutant(

@@ -37,7 +37,7 @@ SHARE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "counts the hosts of a job as copies for each other",
         "protocol/placement/lanes.py",
-        "hosts[: max(0, copies - self._outside)]",
+        "hosts[:copies_on_hosts]",
         "hosts",
         _TESTS,
     ),
