@@ -25,7 +25,7 @@ BURST_MAX = 12  # arrivals of routine rows that are forwarded at once after a pa
 BURST_MS = 1_000  # a node that does not want their content commits those together, after this long
 PAUSE_MS = 5_000  # after this long without a routine row, the node commits the deferred ones and stops batching
 CROSSING_MS = 3_000  # the pauses of all hops together, for a row that crosses the fleet
-WANTED_MS = 2_000
+WANTED_MS = 2_000  # the longest delay of a commit that a fetch or a reader needs
 INTERVAL_SHARE = 2 / 3  # of the gossip interval; the rest is for crossing the fleet
 DEFERRED_MS_MAX = 20_000  # `part_holders.GOSSIPED_MS` and the grace period of repair rely on this bound
 DEFERRED_ROWS_MAX = 4_000  # a fifth of a second of work, and a difference that a sketch can still decode
@@ -46,10 +46,10 @@ class Batches:
         self._first_deferred_ms = 0  # when the oldest of those arrived
         self.is_wanted = False  # this node will fetch the content of one of those
         self._unsent: list[tuple[Rows, NodeId]] = []  # each with the peer that need not get it
-        self._forward_due_ms = 0
-        self._hurry_until_ms = 0
-        self._reader_until_ms = 0
-        self._follower_until_ms = 0
+        self._forward_due_ms = 0  # when the pause between two messages ends
+        self._hurry_until_ms = 0  # when the effect of `hurry` ends
+        self._reader_until_ms = 0  # when the effect of `note_reader` ends
+        self._follower_until_ms = 0  # when the effect of `note_follower` ends
 
     @property
     def is_active(self) -> bool:

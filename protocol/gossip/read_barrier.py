@@ -39,12 +39,14 @@ class Flood:
 
 
 class ReadBarrier:
+    """Delays this node's reads until the batches have arrived, and relays the floods of other readers."""
+
     def __init__(self, rumors: Rumors) -> None:
         self.rumors = rumors
         self.ctx = rumors.ctx
         self._floods: dict[Hurry, Flood] = {}  # the oldest first
         self._own = Hurry(self.ctx.node, -HURRY_MS)  # this node's last flood; its number is the time of its start
-        self._is_flooding = False
+        self._is_flooding = False  # whether that flood still waits for answers
         self._reads: list[Read] = []  # those that wait for that flood
 
     def is_needed(self, now_ms: int) -> bool:

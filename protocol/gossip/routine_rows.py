@@ -61,7 +61,8 @@ class RoutineRows:
             return self.covers_name(record.name) and not is_kept_stream(record.name)
         retirement = retirement_of(record)
         is_writers_pruning = retirement is not None and retirement.through is None and bool(retirement.kept)
-        return is_writers_pruning and self.covers_name(retired[0])
+        stream, _ = retired
+        return is_writers_pruning and self.covers_name(stream)
 
     def covers_name(self, name: str) -> bool:
         kind = self.ctx.kind(name)

@@ -1,4 +1,7 @@
-"""Pushes new rows: ours go to both ring neighbours once committed; a peer's are filtered, committed and forwarded.
+"""Pushes new rows to all nodes.
+
+An author cannot send each row to every member. It commits the row and sends it to its two ring neighbours. Each
+receiver drops the rows that it knows, and commits and forwards the others.
 
 Routine rows, such as those of games, are forwarded and committed in batches instead (see batching.py). An urgent row
 never overtakes them: the node first sends or commits its batch, so a deletion meets every row that its author knew.
@@ -53,20 +56,22 @@ class Interest(Protocol):
 
 
 class Rumors:
+    """Announces this node's rows, and filters, commits and forwards those of its peers."""
+
     def __init__(
         self,
         ctx: Context,
         members: Membership,
         anti_entropy: AntiEntropy,
-        heard: Callable[[Rows, bool], None],
-        beyond: Callable[[Record, list[Record]], bool],
+        on_committed: Callable[[Rows, bool], None],
+        is_obsolete: Callable[[Record, list[Record]], bool],
         interest: Interest,
     ) -> None:
         self.ctx = ctx
         self.members = members
         self.anti_entropy = anti_entropy
-        self.heard = heard
-        self.beyond = beyond
+        self.on_committed = on_committed  # gets the committed rows, and whether they belong to a backlog
+        self.is_obsolete = is_obsolete  # whether retention would drop a record, given its name's known versions
         self.interest = interest
         self.routine = RoutineRows(ctx, members)
         self.batches = Batches(ctx, members)
@@ -88,7 +93,7 @@ class Rumors:
         else:
             self._commit_ahead_of(rows)
             self._outbox.append((rows, knowing))
-        self.heard(rows, False)
+        self.on_committed(rows, False)
 
     def _is_batched(self, rows: Rows, routine: bool = False) -> bool:
         """Whether rows go into a batch. `routine` is the sender's judgement, from records that we may not have."""
@@ -194,7 +199,7 @@ class Rumors:
         for record in committed.records:
             self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
         self.anti_entropy.changed()
-        self.heard(committed, backlog)
+        self.on_committed(committed, backlog)
 
     def _is_new_record(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
@@ -206,7 +211,7 @@ class Rumors:
         versions = self.ctx.versions(record.name)
         if self.ctx.knows_among(record, versions):
             return False
-        if self.beyond(record, versions):
+        if self.is_obsolete(record, versions):
             self.anti_entropy.progress.on_obsolete(record)
             return False
         return True
@@ -225,11 +230,14 @@ class Rumors:
         An ephemeral node may also free space by deleting a checkpoint that an ephemeral node wrote, and the whole
         versions that its own stream has replaced. It could push those out by writing new ones anyway.
         """
-        kind, meant = self.ctx.kind(tombstone.name), tombstone.deleted_version
-        if STREAMED_MARK in tombstone.meta and meant and self.ctx.writer(meant[1]) == self.ctx.writer(tombstone.origin):
-            return True
-        if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
-            return True
+        kind = self.ctx.kind(tombstone.name)
+        deleted = tombstone.deleted_version
+        if deleted:
+            _, author = deleted
+            if STREAMED_MARK in tombstone.meta and self.ctx.writer(author) == self.ctx.writer(tombstone.origin):
+                return True
+            if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and self.members.is_ephemeral(author):
+                return True
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
         return own or not self.members.is_ephemeral(tombstone.origin)
 
@@ -246,7 +254,8 @@ class Rumors:
             return
         self.ctx.clock.remember(holding.seq)
         present = holding.store == self.ctx.store and bool(self.ctx.places(holding.digest))
-        rows = Rows(holdings=(holding._replace(seq=self.ctx.clock.stamp(self.ctx.now_ms), present=present),))
+        corrected = holding._replace(seq=self.ctx.clock.stamp(self.ctx.now_ms), present=present)
+        rows = Rows(holdings=(corrected,))
         self.ctx.commit(Batch(rows), lambda: self.tell(rows))
 
     def _is_new_member(self, member: Member) -> bool:
@@ -285,7 +294,7 @@ class Rumors:
         """Apply the row of a peer that has connected, and forward it if the hosts file does not list that peer."""
         if any(member.node not in self.ctx.fleet.hosts for member in rows.members):
             self._outbox.append((rows, (source,)))
-        self.heard(rows, False)
+        self.on_committed(rows, False)
 
     def _send(self, rows: Rows, peer: NodeId, routine: bool = False) -> None:
         if rows:
@@ -294,6 +303,7 @@ class Rumors:
 
 
 def pages(rows: Rows) -> list[Rows]:
+    """Split rows into groups that each fit one message."""
     if len(rows.records) + len(rows.holdings) + len(rows.members) <= PAGE_ROWS:
         return [rows]
     out = [Rows(records=rows.records[at : at + PAGE_ROWS]) for at in range(0, len(rows.records), PAGE_ROWS)]

@@ -99,7 +99,7 @@ class SnapshotApplier:
         self.rumors.anti_entropy.on_backlog_page()
         self._observe([row[1] for row in event.new.records])
         if event.new.holdings:
-            self.rumors.heard(Rows(holdings=self._still_valid(_as_values(event.new.holdings))), True)
+            self.rumors.on_committed(Rows(holdings=self._still_valid(_as_values(event.new.holdings))), True)
         left = Rows(
             tuple(map(record_of, sorted([*others.records, *event.known.records]))),
             _as_values([*others.holdings, *event.known.holdings]),
