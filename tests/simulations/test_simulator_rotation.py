@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from protocol.maintenance.eviction import PROMISE_MS, Candidate, Eviction
@@ -33,4 +35,5 @@ def test_the_oracle_reports_when_origin_and_holders_evict_together(monkeypatch: 
     monkeypatch.setattr(Eviction, "_is_safe", lambda *_: True)
     monkeypatch.setattr(Eviction, "_stays", lambda *_: False)
     monkeypatch.setattr(Deletions, "evict", lambda self, digest, confirmed, then: self._withdraw(digest, then))
-    assert any("removed the last copy" in each for each in run_case(CASE).violations)
+    case = replace(CASE, seed=5)  # with other seeds, the wrong evictions leave one copy
+    assert any("removed the last copy" in each for each in run_case(case).violations)
