@@ -76,11 +76,11 @@ class MountPass:
         return {"outcome": self.outcome, "warnings": self._warnings, "count": self._scan["count"]}
 
     def push(self, unfinished: UnfinishedFiles) -> None:
-        owed = {name: file.etag for name, file in self._files.items() if file.written}
-        unfinished.store(self._bucket, self._scan["writer"], owed)
+        pending = {name: file.etag for name, file in self._files.items() if file.written}
+        unfinished.store(self._bucket, self._scan["writer"], pending)
         self._upload({name: file for name, file in self._files.items() if file.touched})
-        owed = {name: etag for name, etag in owed.items() if self._files[name].touched}
-        unfinished.store(self._bucket, self._scan["writer"], owed)
+        pending = {name: etag for name, etag in pending.items() if self._files[name].touched}
+        unfinished.store(self._bucket, self._scan["writer"], pending)
 
     def confirm(self) -> None:
         """After `push`, check that the bucket has each file now, and upload those that it has lost."""

@@ -35,7 +35,7 @@ class UnfinishedFiles:
 
 
 def unfinished_elsewhere(bucket: Bucket, writer: str, etags: dict[str, str]) -> dict[str, str]:
-    """Return a warning for each file that another writer still owes, newest first. `etags` describes all objects."""
+    """Return a warning for each of the other writers' unsent files, newest first. `etags` describes all objects."""
     warnings: dict[str, str] = {}
     for info in sorted(bucket.objects(bucket.location.key(FOLDER)), key=lambda info: -info.modified):
         if info.key.endswith(writer) or not (found := bucket.get(info.key)):
