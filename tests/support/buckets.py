@@ -46,10 +46,18 @@ CLOSED = {
 }
 _MOTO = """
 import logging, os, sys, threading
+from moto.s3.responses import S3Response
 from moto.server import create_backend_app
 from werkzeug.serving import WSGIRequestHandler, make_server
 logging.disable(logging.ERROR)
 WSGIRequestHandler.disable_nagle_algorithm = True
+# S3 checks a write's condition and stores the object in one step. moto lets another thread write in between.
+writing = threading.Lock()
+put_object = S3Response.put_object
+def put_atomically(response):
+    with writing:
+        return put_object(response)
+S3Response.put_object = put_atomically
 server = make_server("127.0.0.1", 0, create_backend_app("s3"), threaded=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(f"listens on http://127.0.0.1:{server.port}", flush=True)
