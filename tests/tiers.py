@@ -470,7 +470,13 @@ RELEASE_STEPS: Mapping[str, Table] = {
         "client/test_client_trainers.py": ("test_a_real_trainer_*",),
         "e2e/test_auto_resume.py": ("*",),
     },
+    "self-play": {
+        "chaos/test_self_play_loop.py": ("*",),
+        "compat/test_self_play_released.py": ("*",),
+    },
     "upgrades": {
+        "compat/test_runs_released.py": ("*",),
+        "e2e/test_token_roles.py": ("test_an_older_issuer_*",),
         "client/test_client_faults.py": ("*_first_release",),
         "compat/test_agents_released.py": ("*",),
         "compat/test_copies_released.py": ("*",),

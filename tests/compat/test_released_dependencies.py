@@ -15,7 +15,15 @@ def names_of(requirements: list[str]) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    "commit", [released.WITH_DIRECTORIES, released.BEFORE_STREAMS, released.WITH_STREAMS, released.BEFORE_HOLDS]
+    "commit",
+    [
+        released.WITH_DIRECTORIES,
+        released.BEFORE_STREAMS,
+        released.WITH_STREAMS,
+        released.BEFORE_HOLDS,
+        released.BEFORE_CATALOG,
+        released.BEFORE_ROLES,
+    ],
 )
 def test_the_dev_extra_installs_every_dependency_of_a_release(commit: str) -> None:
     then = tomllib.loads(sources(commit, "pyproject.toml")["pyproject.toml"].decode())["project"]

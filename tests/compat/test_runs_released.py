@@ -39,8 +39,9 @@ def agree_on(fleet: LocalFleet, node: str) -> str:
     return str(current)
 
 
-def test_both_releases_continue_each_other_and_a_hold_survives_the_older_writer(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=released.BEFORE_HOLDS)
+@pytest.mark.parametrize("commit", [released.BEFORE_HOLDS, pytest.param(released.BEFORE_ROLES, marks=pytest.mark.soak)])
+def test_both_releases_continue_each_other_and_a_hold_survives_the_older_writer(commit: str, tmp_path: Path) -> None:
+    code = released.unpacked(tmp_path / "code", "spore_command.py", commit=commit)
     with running(only=("b", "c")) as fleet:
         released.keep_released(fleet, code, "a")
         started(fleet, "a")

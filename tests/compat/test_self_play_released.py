@@ -15,7 +15,6 @@ from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, lines, started
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak]
-RELEASE = "4bfd2900"  # 0.5.0
 PLAYERS = ("old-player", "new-player")
 HOSTS = {"old": {"role": "training"}, "new": {"role": "training"}, **{node: {"ephemeral": True} for node in PLAYERS}}
 KINDS = {"kinds": {"game": {"roles": ["training"]}}}
@@ -61,7 +60,7 @@ def finds(fleet: LocalFleet, node: str, games: list[str], *, in_wal_mode: bool =
 
 
 def test_trainers_find_each_game_once_during_an_upgrade_and_a_downgrade(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", commit=RELEASE)
+    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)
     env = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
     played: list[str] = []
     with LocalFleet(tmp_path / "fleet", HOSTS, {**ROUTING, "copy_max": "256 KiB"}, KINDS, env) as fleet:

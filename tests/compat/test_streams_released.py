@@ -1,4 +1,4 @@
-"""Streams that releases 0.3.0 and 0.3.1 wrote: a watched directory, a live database and a directory of many files."""
+"""Streams that releases 0.3.0 to 0.5.0 wrote: a watched directory, a live database and a directory of many files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize(
-    "commit", [released.WITH_STREAMS, released.BEFORE_HOLDS, released.BEFORE_CATALOG], ids=lambda commit: commit[:7]
+    "commit",
+    [released.WITH_STREAMS, released.BEFORE_HOLDS, released.BEFORE_CATALOG, released.BEFORE_ROLES],
+    ids=lambda commit: commit[:7],
 )
 def test_streams_reach_an_upgraded_node_and_open_on_a_holder_that_is_upgraded_after_a_kill(
     commit: str, tmp_path: Path

@@ -75,7 +75,7 @@ def test_a_preempted_script_gets_the_results_that_it_gets_alone(tmp_path: Path, 
 def test_a_resumed_model_has_the_weights_of_an_uninterrupted_run(tmp_path: Path, packages: str) -> None:
     added = TRAINER_PYTHON.parents[1] / packages
     assert added.exists(), "`make test-system` installs the trainers, with tests/setup/trainers.sh"
-    release = released.unpacked(tmp_path / "code", commit="4bfd2900")
+    release = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)
     scenarios = (
         "all_architectures unseeded_split split_of_datasets unseeded_models changed_models changed_adapters"
         " no_false_alarm released_checkpoints"

@@ -17,7 +17,6 @@ from tests.support.command_line import spore
 pytestmark = pytest.mark.processes
 KINDS = {"kinds": {"model": {"roles": ["training", "selfplay"]}}}
 ENV = {"SPORE_METADATA_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
-BEFORE_ROLES = "4bfd2900"  # release 0.5.0
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +93,7 @@ def test_an_unusable_role_is_refused(fleet: LocalFleet, options: list[str], hint
 
 @pytest.mark.soak
 def test_an_older_issuer_and_an_older_joiner_accept_a_token_with_a_role(tmp_path: Path) -> None:
-    code = released.unpacked(tmp_path / "code", commit=BEFORE_ROLES)
+    code = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)
     with LocalFleet(tmp_path / "fleet", {"a": {}, "b": {"issuer": True}}, ROUTING, KINDS, ENV) as fleet:
         released.keep_released(fleet, code, "b")
         started(fleet)

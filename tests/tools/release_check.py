@@ -29,6 +29,7 @@ def all_steps(workers: int) -> list[Check]:
         files = " ".join(f"tests/{file}" for file in table)
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
         steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {files}"))
+    steps.append(Check("rollout", ".venv/bin/python -m tests.fleet upgrade"))
     return steps
 
 
