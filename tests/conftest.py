@@ -7,7 +7,6 @@ import shutil
 import signal
 import sys
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from node.host.fast_start import YOUNG_OBJECTS_MAX
 from node.mirror.endpoint.state import IDENTITY, read_entry, roots_of, states_in
 from tests import tiers
 from tests.support import agents, forkserver, released, temp_disk
-from tests.support.paths import ROOT
 from tests.support.set_ups import set_up, started_set_ups  # noqa: F401 - fixtures
 
 # A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
@@ -96,18 +94,14 @@ def pytest_terminal_summary(terminalreporter, exitstatus):
         terminalreporter.write_line(f"A possible cause of the failures: {shortage}", red=True)
 
 
-@cache
-def name_below_tests(path: Path) -> str:
-    return os.path.relpath(path, ROOT / "tests")
-
-
 def pytest_ignore_collect(collection_path, config):
-    file = name_below_tests(collection_path)
-    if config.option.tier == "quick" and tiers.is_system_file(file):
+    if not collection_path.match("test_*.py"):
+        return None
+    if config.option.tier == "quick" and not tiers.may_have_quick_tests(collection_path):
         return True
-    if config.option.tier == "system" and collection_path.match("test_*.py") and not tiers.may_have_system_tests(file):
+    if config.option.tier == "system" and not tiers.may_have_system_tests(collection_path):
         return True
-    if config.option.deadlines and collection_path.is_file() and file not in tiers.DEADLINE_TESTS:
+    if config.option.deadlines and "deadline" not in tiers.markers_in(collection_path):
         return True
     return None
 
@@ -125,15 +119,15 @@ def pytest_make_collect_report(collector):
 
 def is_selected(item, config) -> bool:
     """Without `--tier`, every test is selected except the soak tests, which `-m` must name."""
-    markers = {marker.name for marker in item.iter_markers()}
+    markers = [marker for marker in item.iter_markers() if tiers.applies_to(marker, item.name)]
+    names = {marker.name for marker in markers}
     if config.option.tier is None:
-        return "soak" not in markers or selects_soak(config)
-    file = name_below_tests(item.path)
-    if tiers.is_listed(tiers.DEADLINE_TESTS, file, item.name) != config.option.deadlines:
+        return "soak" not in names or selects_soak(config)
+    if ("deadline" in names) != config.option.deadlines:
         return False
-    if config.option.step not in (None, tiers.step_of(file, item.name)):
+    if config.option.step not in (None, tiers.step_of(markers)):
         return False
-    return tiers.tier_of(file, item.name, markers) == config.option.tier
+    return tiers.tier_of(item.path, names) == config.option.tier
 
 
 def pytest_collection_modifyitems(config, items):

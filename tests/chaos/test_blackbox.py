@@ -11,7 +11,7 @@ from tests.blackbox import mistakes, sole_holder, training
 from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
 from tests.support.lengths import sampled
 
-pytestmark = [pytest.mark.processes, pytest.mark.root]
+pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.release("blackbox")]
 SOAK_ROUNDS = 20
 SOAK_MISTAKES = 8  # per run
 
@@ -33,6 +33,7 @@ def test_random_faults_lose_no_acknowledged_data(seed: int) -> None:
     assert not outcome.violations, str(outcome)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_the_best_checkpoint_survives_each_mistake_of_a_trainer() -> None:
     outcome = training.run(training.SHORT_PLAN)

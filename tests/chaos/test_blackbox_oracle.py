@@ -17,6 +17,8 @@ from tests.blackbox.scenario import random_plan
 from tests.blackbox.tree_history import TreeHistory
 from tests.support.folders import write_folder
 
+pytestmark = pytest.mark.system
+
 NAME = "model/models/best.pth"
 RUN = "checkpoint/checkpoints/run"
 

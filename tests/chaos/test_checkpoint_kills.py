@@ -7,6 +7,8 @@ import pytest
 from tests.support.checkpoint_kills import run_kills
 from tests.support.lengths import scaled
 
+pytestmark = [pytest.mark.system, pytest.mark.release("kills")]
+
 
 @pytest.mark.soak
 @pytest.mark.processes

@@ -24,10 +24,12 @@ def held_promises(kills: int, seed: int, folder: Path) -> dict[str, int]:
     return counts
 
 
+@pytest.mark.slow
 def test_a_dozen_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
     held_promises(12, 7, tmp_path)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_two_hundred_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:

@@ -22,6 +22,8 @@ from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.lengths import scaled
 from tests.support.random_writer import MODES, WrittenDatabase
 
+pytestmark = pytest.mark.system
+
 KILLS, SEED = scaled(1000), int(os.environ.get("LIVE_SEED", "1"))
 
 
@@ -98,6 +100,7 @@ def test_databases_survive_a_kill_of_their_writer_its_agent_and_a_holder() -> No
     kill_at_random(3, SEED, MODES)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(4 * 3_600)
 def test_databases_survive_a_thousand_kills() -> None:

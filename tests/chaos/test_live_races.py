@@ -22,6 +22,8 @@ from tests.support.live_files import Replicator
 from tests.support.random_writer import MODES, WrittenDatabase
 from tests.support.snapshots import Watched
 
+pytestmark = [pytest.mark.system, pytest.mark.release("kills")]
+
 SNAPSHOTS = scaled(2000)
 LENGTHS = pytest.mark.parametrize(
     "snapshots",
@@ -72,6 +74,7 @@ def test_every_snapshot_of_a_paused_reader_is_a_recent_commit(tmp_path, style, s
         database.kill_writer()
 
 
+@pytest.mark.slow(cases=["truncate-*", "persist-*", "memory-*", "off-*", "exclusive*"])
 @LENGTHS
 @pytest.mark.parametrize("style", MODES)
 def test_every_snapshot_of_a_watched_database_is_a_recent_commit(tmp_path, style, snapshots):

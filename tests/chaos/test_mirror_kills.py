@@ -17,6 +17,8 @@ from tests.support.agents import GENEROUS_SECONDS, process_id, running
 from tests.support.lengths import scaled
 from tests.support.mirrors import live, until_equal, workspace, write
 
+pytestmark = [pytest.mark.system, pytest.mark.release("kills")]
+
 SIZES = {f"d{number % 3}/f{number}": 400_000 if number < 2 else 8 * number for number in range(20)}
 VICTIMS = ["mirror", "far end"] * 4 + ["near", "far"]  # agents are killed less often, because a restart takes a second
 

@@ -132,6 +132,7 @@ def train(folder: Path, stages: int, attempts_per_stage: int, saves: int) -> lis
     return uses
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_disk_use_is_bounded_after_fifteen_saves_and_five_attempts(tmp_path: Path) -> None:
     train(tmp_path, stages=1, attempts_per_stage=5, saves=3)

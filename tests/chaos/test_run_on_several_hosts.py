@@ -156,11 +156,13 @@ def survive(folder: Path, variant: str, hosts: int, destructions: int, seed: int
         print(f"{variant} on {hosts} hosts: {destructions} destructions, weights equal an uninterrupted run's")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_job_that_loses_a_host_mid_save_ends_with_the_weights_of_an_uninterrupted_one(tmp_path: Path) -> None:
     survive(tmp_path, "async", hosts=2, destructions=1, seed=0)
 
 
+@pytest.mark.release("preemptions", cases=["*-on-2", "sync-on-4"])
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize(("variant", "hosts", "percent"), CASES, ids=[f"{case[0]}-on-{case[1]}" for case in CASES])

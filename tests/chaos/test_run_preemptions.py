@@ -108,6 +108,7 @@ def survive(fleet: LocalFleet, folder: Path, script: str, notices: Sequence[int]
     print(f"{script}: {counts.total()} preemptions {dict(counts)}, {steps} steps, weights equal an uninterrupted run's")
 
 
+@pytest.mark.slow(cases=["hugging_face-*", "with_lightning-*"])
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("script", "notices"), [("plain", (30, 5, 0)), ("hugging_face", (30,)), ("with_lightning", (0,))]
@@ -118,6 +119,7 @@ def test_a_preempted_trainer_ends_with_the_weights_of_an_uninterrupted_one(
     survive(fleet, tmp_path, script, notices)
 
 
+@pytest.mark.release("preemptions")
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize("script", SHARES)

@@ -16,7 +16,7 @@ from tests.support.agents import running
 from tests.support.programs import PROJECTS, SELF_RESUMING, DurableSaves, ProgramMachine
 from tests.support.rented import KEEPERS, token_of
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.soak]
+pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.soak, pytest.mark.release("trainers")]
 ENDLESS = 10**9  # only the last attempt gets a length that it can reach, so a fast machine cannot finish early
 PAUSE_SECONDS = 0.1  # per step of a script
 NEW_TRIAL = (r"(warning: )?the trainer starts from step 0, and not from \S+: the Optuna trial differs.*",)

@@ -36,6 +36,8 @@ def test_every_line_that_the_guide_calls_tested_is_tested() -> None:
     assert set(lines) == {program.line for program in ALL_PROGRAMS.values()}
 
 
+@pytest.mark.slow
+@pytest.mark.release("trainers")
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("name", CASES)
 def test_a_program_continues_from_its_last_durable_step(fleet: LocalFleet, tmp_path: Path, name: str) -> None:

@@ -35,6 +35,7 @@ def run_in_a_new_shell(line: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_printed_command_recovers_a_checkpoint_that_transformers_ignored_for_ten_saves(tmp_path: Path) -> None:
     script, correct = tmp_path / "train.py", (SCRIPTS / "hugging_face.py").read_text()

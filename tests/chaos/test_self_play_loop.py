@@ -23,7 +23,7 @@ from tests.support.example_fleet import example_cluster, replace_player, root_of
 from tests.support.self_play import Workers, create, marks_in
 from tests.support.self_play_programs import BEST, GAMES, MODEL, NEW_SCHEMA, OLD_SCHEMA
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release("self-play")]
 SPOT_HOSTS = ("vast-3090-1", "runpod-spot-1")
 # Only the first trainer merges and cleans up. The second depends on its replicas for all games ever played.
 TRAINERS = ("nebius-h100-1", "gh200-a")
@@ -210,6 +210,7 @@ def test_trainers_read_the_games_of_replaced_hosts_and_all_players_load_the_prom
     run_loop(tmp_path, rounds=1, is_timed=False)
 
 
+@pytest.mark.deadline
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_notice_of_five_seconds_saves_every_game_and_no_notice_loses_at_most_five_seconds(tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from tests.support.lengths import scaled
 from tests.support.preempted_machines import ended
 from tests.support.vanishing import lived
 
+pytestmark = pytest.mark.system
+
 KINDS = {"kinds": {"npz": {"paths": ["training/*.npz"], "versions": 1}}}
 SPARE_SECONDS = 0.5
 
@@ -23,6 +25,7 @@ SHARES = (0.0, 0.4, 0.8, 1.6)  # backlog at the signal, as a share of (grace per
 TROUBLES = ("", "", "", "", "dead", "stalled", "slow")  # the fault of one of the three peers
 
 
+@pytest.mark.deadline
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize(("budget_seconds", "runs", "uplink_mbps"), [(4, 50, 2.0), (25, 10, 1.0), (110, 3, 0.5)])
@@ -81,16 +84,19 @@ def killed(runs: int, spare_seconds: float = math.inf) -> None:
     )
 
 
+@pytest.mark.slow
 def test_artifacts_with_two_receipts_survive_the_kill_of_their_node() -> None:
     killed(2)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_two_hundred_nodes_are_killed_permanently() -> None:
     killed(scaled(200), spare_seconds=1.0)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 def test_destroying_two_hundred_machines_that_were_reported_safe_loses_nothing() -> None:

@@ -12,6 +12,8 @@ from simulations.scenarios import build, build_case, run
 from tests.simulations.test_what_if import fleet_of, what_if
 from tests.support.lengths import sampled, scaled
 
+pytestmark = pytest.mark.system
+
 RESTORED_MS_MAX = 180_000  # from the last preemption until every artifact is fully replicated again
 
 
@@ -31,6 +33,7 @@ def storm(seed: int, nodes: int | None = None) -> int:
     return world.settled_ms - max(taken.values())
 
 
+@pytest.mark.slow(cases=["2", "3", "4"])
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_a_storm_loses_nothing_durable_and_is_repaired_within_three_minutes(seed: int) -> None:
     assert storm(seed) <= RESTORED_MS_MAX
@@ -62,6 +65,7 @@ def test_the_loss_from_further_failures_is_computed_over_all_combinations_of_nod
     ]
 
 
+@pytest.mark.slow
 def test_additional_failures_of_persistent_machines_are_reported_with_their_possible_cost() -> None:
     report = run("spot-storm", seed=15)
     assert dict(report.bites)["died_besides"] > 0

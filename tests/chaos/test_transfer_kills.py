@@ -161,10 +161,12 @@ def storm(folder: Path, kills: int, seed: int, server: str = "") -> None:
                 print(dict(weather.kills), dict(weather.figures), flush=True)
 
 
+@pytest.mark.slow
 def test_everything_arrives_intact_after_four_kills(tmp_path: Path) -> None:
     storm(tmp_path, kills=4, seed=1)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_everything_arrives_intact_after_two_hundred_kills(tmp_path: Path) -> None:

@@ -126,6 +126,7 @@ def test_a_call_fails_if_the_agent_hangs_or_does_not_restart(
     started(fleet, "c")
 
 
+@pytest.mark.slow
 def test_a_notebook_joins_starts_and_stops_an_agent(
     fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +146,8 @@ def test_a_notebook_joins_starts_and_stops_an_agent(
     spore.stop(directory=at)
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_the_client_works_with_an_agent_of_the_first_release(
     released_code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,8 @@ import spore
 from deploy import bundle
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
 SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])
 # Optional imports, by module: a fallback, a type-checking aid, or the framework of a hook.
@@ -47,6 +49,7 @@ def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path)
     assert foreign == OPTIONAL.get(path.name, set())
 
 
+@pytest.mark.slow
 def test_pip_installs_one_package_from_git_and_importing_it_loads_nothing(tmp_path: Path) -> None:
     repository, site = tmp_path / "repository", tmp_path / "site"
     for part in ("client", "storage/portable", "node/ipc", "node/ingest"):
@@ -70,6 +73,7 @@ def test_pip_installs_one_package_from_git_and_importing_it_loads_nothing(tmp_pa
     assert run(sys.executable, "-c", registered, cwd=site) == "SporeFileSystem\n"
 
 
+@pytest.mark.slow
 def test_the_bundle_has_both_complete_wheels_and_they_share_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

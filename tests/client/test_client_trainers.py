@@ -90,6 +90,8 @@ class Program:
         return self.said()
 
 
+@pytest.mark.slow
+@pytest.mark.release("trainers")
 def test_a_real_trainer_resumes_on_a_new_node_after_its_node_dies(client: Path, tmp_path: Path) -> None:
     hosts = {
         **HOSTS,
@@ -152,6 +154,7 @@ def test_lightning_resumes_on_another_node(fleet: LocalFleet, client: Path, tmp_
         ]
 
 
+@pytest.mark.slow
 def test_ranks_without_a_shared_disk_store_complete_checkpoints(
     fleet: LocalFleet, client: Path, tmp_path: Path
 ) -> None:
@@ -184,6 +187,7 @@ def test_ranks_without_a_shared_disk_store_complete_checkpoints(
     assert len(os.listdir(version)) == 4
 
 
+@pytest.mark.slow(cases=["False"])
 @pytest.mark.parametrize("in_root", [False, True])
 def test_the_trainers_node_evicts_checkpoints_that_the_trainer_deleted(fleet: LocalFleet, in_root: bool) -> None:
     """Uses one remote copy. With two, the local copy stays reserved for minutes for the peer that evicts its own."""
@@ -215,6 +219,7 @@ def test_a_failed_save_is_logged_and_raises_only_if_required(tmp_path: Path, cap
         Run("../run")
 
 
+@pytest.mark.slow
 def test_resume_falls_back_right_after_the_only_holder_of_a_later_checkpoint_dies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -42,7 +42,7 @@ from tests.support.released import (
     upgrade,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 FOUR = {**HOSTS, "d": {"provider": "four"}}
 CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]
 RELEASED, TODAY = ("a", "b"), ("c", "d")
@@ -65,6 +65,7 @@ def runs(fleet: LocalFleet, node: str) -> Path:
     return Path(os.readlink(f"/proc/{process.pid}/cwd"))
 
 
+@pytest.mark.slow(cases=["77f4cbb", "4df170a", "679cbc4"])
 @pytest.mark.parametrize(
     "commit", [COMMIT, WITH_DIRECTORIES, BEFORE_HOLDS, BEFORE_CATALOG], ids=lambda commit: commit[:7]
 )
@@ -108,6 +109,7 @@ def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(commit: str
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
 
 
+@pytest.mark.slow
 def test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback(released_code: Path, tmp_path: Path) -> None:
     """Released agents do not support directory artifacts, so they receive individual files and never an archive."""
     step, put = "checkpoints/checkpoint-500", write_folder(tmp_path / "checkpoint-7", CHECKPOINT)
@@ -131,6 +133,7 @@ def test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback(released_co
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_replicated_file_by_file_after_a_restart_while_the_older_agents_are_down(
     released_code: Path,
 ) -> None:

@@ -12,9 +12,10 @@ from tests.support.agents import running, started
 from tests.support.buckets import s3_store
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 
+@pytest.mark.slow
 def test_a_half_upgraded_fleet_transfers_and_mirrors(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path / "code", "spore_command.py", commit=released.BEFORE_STREAMS)
     data = tmp_path / "data"

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from node.pki.certificates import create_ca, create_csr, issue
 from protocol.scope import GuestScope
 from tests.support.released import python, unpacked
+
+pytestmark = pytest.mark.system
 
 PARSE = """
 import sys

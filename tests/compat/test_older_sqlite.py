@@ -17,6 +17,8 @@ from tests.support.cores import holding, rows_of
 from tests.support.paths import ROOT
 from tests.support.table_readers import manifest_of
 
+pytestmark = pytest.mark.system
+
 
 class CutAtZero:
     """Emulates `group_concat` before SQLite 3.37, which truncates values at a zero byte."""

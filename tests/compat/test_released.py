@@ -21,6 +21,8 @@ from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, started
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.gz"))
 
 # Set the agents' clock to a minute after the archive was made. With the real clock, its tombstones would eventually

@@ -9,6 +9,8 @@ from simulations.compat.history import sources
 from tests.support import released
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 
 def names_of(requirements: list[str]) -> set[str]:
     return {re.split(r"[^\w.-]", requirement)[0].lower() for requirement in requirements}

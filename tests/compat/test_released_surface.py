@@ -22,6 +22,8 @@ from tests.support.agents import GENEROUS_SECONDS, running, started, written
 from tests.support.paths import ROOT
 from tests.support.released import keep_released, python, released_spore
 
+pytestmark = pytest.mark.system
+
 Table = dict[str, Any]
 
 

@@ -13,7 +13,7 @@ from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, running, started
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 SAVE = """
 import sys, zipfile

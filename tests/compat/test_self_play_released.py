@@ -14,7 +14,7 @@ from node.demo.local_fleet import LocalFleet, LocalFleetError, free_ports
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, lines, started
 
-pytestmark = [pytest.mark.processes, pytest.mark.soak]
+pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.release("self-play")]
 PLAYERS = ("old-player", "new-player")
 HOSTS = {"old": {"role": "training"}, "new": {"role": "training"}, **{node: {"ephemeral": True} for node in PLAYERS}}
 KINDS = {"kinds": {"game": {"roles": ["training"]}}}

@@ -5,6 +5,8 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
+
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.demo.local_fleet import LocalFleet, Node
 from node.enrollment.installed_config import SKEW_SECONDS
@@ -12,7 +14,10 @@ from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, ROUTING, logged, signalled, started
 from tests.support.command_line import spore
 
+pytestmark = [pytest.mark.system, pytest.mark.release("upgrades")]
 
+
+@pytest.mark.slow
 def test_a_half_upgraded_fleet_keeps_its_tokens_and_the_file_from_ansible(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path / "code", commit=released.BEFORE_STREAMS)
     with LocalFleet(tmp_path / "fleet", {"a": {}, "old": {"issuer": True}}, ROUTING) as fleet:

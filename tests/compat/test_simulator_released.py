@@ -29,11 +29,14 @@ from simulations.engine.manifest import MemoryCatalog
 from simulations.scenarios import build_case
 from tests.support.paths import ROOT
 
+pytestmark = [pytest.mark.system, pytest.mark.release("upgrades")]
+
 SEEDS, CHUNK = 8, 4
 RECORD = values.Record("model/a", 7, "a", bytes(32), bytes(32), 5, state=values.State.EXPIRED, meta=(("later", 1),))
 HOLDING = values.Holding("a", bytes(16), bytes(32), 9)
 
 
+@pytest.mark.slow(cases=["5", "1"])
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
 def test_a_half_upgraded_cluster_violates_no_guarantee(first: int) -> None:
     for seed in range(first, first + CHUNK):

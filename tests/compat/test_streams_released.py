@@ -18,9 +18,10 @@ from tests.support.live_files import dump_of, program
 from tests.support.paths import ROOT
 from tests.support.trees import contents
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]
 
 
+@pytest.mark.slow(cases=["8068889", "679cbc4"])
 @pytest.mark.parametrize(
     "commit",
     [released.WITH_STREAMS, released.BEFORE_HOLDS, released.BEFORE_CATALOG, released.BEFORE_ROLES],

@@ -8,9 +8,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from node.alerts.settings import FILE_NAME, load_settings
 from tests.support.paths import ROOT
 from tests.support.webhooks import SECRET
+
+pytestmark = pytest.mark.system
 
 
 def test_only_persistent_nodes_get_the_url(tmp_path: Path) -> None:

@@ -22,6 +22,8 @@ from tests.support.netns import Machines, machines
 from tests.support.paths import ROOT
 from tests.support.recipes import installed, only_child, validator
 
+pytestmark = pytest.mark.system
+
 CHART = ROOT / "deploy/helm/spore"
 OLDEST = "1.29"
 RUN = {"image": "trainer", "tokenSecret": "run7-token", "resources": {"limits": {"memory": "1Gi"}}}
@@ -173,6 +175,7 @@ def kubelet() -> Iterator[Kubelet]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_the_holders_form_a_cluster_and_a_deleted_pod_continues_in_the_next(manifests: str, kubelet: Kubelet) -> None:
     holder, job = pod_of(manifests, "StatefulSet"), pod_of(manifests, "Job")

@@ -13,6 +13,8 @@ import pytest
 from deploy import bundle
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 INSTALL = ROOT / "deploy/ansible/roles/spore_agent/files/install.py"
 
 

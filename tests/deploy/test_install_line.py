@@ -72,6 +72,7 @@ def test_the_line_installs_joins_and_runs_and_a_second_time_needs_no_token(
     assert "run7" in machine.paste(". ./.profile && spore runs").stdout
 
 
+@pytest.mark.slow
 def test_with_wget_and_no_command_the_line_starts_a_named_node(
     cluster: LocalFleet, bundle: Path, tmp_path: Path
 ) -> None:
@@ -119,6 +120,7 @@ def test_a_changed_byte_installs_nothing(cluster: LocalFleet, bundle: Path, mach
     assert_refused(machine, line, "no intact installer")
 
 
+@pytest.mark.slow(cases=["wget", "busybox"])
 @pytest.mark.parametrize("downloader", ["curl", "wget", "busybox"])
 def test_the_line_names_the_cause_of_a_failed_download(
     cluster: LocalFleet, bundle: Path, tmp_path: Path, downloader: str

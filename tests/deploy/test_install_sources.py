@@ -16,6 +16,8 @@ import pytest
 from tests.support.agents import tool
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 DEPLOY = ROOT / "deploy"
 INSTALL = DEPLOY / "ansible/roles/spore_agent/files/install.py"
 RELEASE = "1.0-0123456789"
@@ -68,12 +70,14 @@ def installed_by_the_script(folder: Path, **env: str) -> str:
     return subprocess.check_output([folder / "prefix/current/bin/spore"], text=True).strip()
 
 
+@pytest.mark.slow
 def test_the_script_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
     path = pythons(tmp_path, "3.12", "3.14")
     assert installed_by_the_script(tmp_path, PATH=path, SPORE_BUNDLE=str(bundle(tmp_path, "3.12"))) == "1"
     assert (tmp_path / "used").read_text() == "3.12\n"
 
 
+@pytest.mark.slow
 def test_the_role_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
     paths = [bundle(tmp_path, "3.99"), tmp_path / "release", tmp_path / "current"]
     command = [sys.executable, "-c", AS_PYTHON_3_10, INSTALL, *paths]
@@ -81,6 +85,7 @@ def test_the_role_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> No
     assert (tmp_path / "used").read_text() == "3.99\n"
 
 
+@pytest.mark.slow
 def test_an_extra_index_configured_on_the_machine_is_not_queried_for_our_package(tmp_path: Path) -> None:
     """pip would install the highest version from any index."""
     for index, version in (("own", "1"), ("public", "2")):

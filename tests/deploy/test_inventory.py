@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from node.config import parse_fleet
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("ansible", reason="ansible-core is not installed (pip install '.[deploy]')")
 PLAYBOOKS = ROOT / "deploy" / "ansible"
 SPECIFICATION = importlib.util.spec_from_file_location("spore_hosts", PLAYBOOKS / "plugins/inventory/spore_hosts.py")

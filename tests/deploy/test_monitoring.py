@@ -6,12 +6,15 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 import yaml
 
 from node.agent.metrics import GAUGES, RUN_GAUGES, UNDELIVERED
 from node.config import parse_fleet
 from tests.support.agents import tool
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.system
 
 SPECIFICATION = importlib.util.spec_from_file_location("generate", ROOT / "deploy/monitoring/generate.py")
 assert SPECIFICATION is not None

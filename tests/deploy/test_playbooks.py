@@ -18,6 +18,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 BIN = Path(sys.executable).parent
 UNREACHABLE = 4  # the exit code of ansible-playbook
 HOSTS = """

@@ -16,6 +16,8 @@ import pytest
 from node.demo.local_fleet import free_ports
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 SCRIPT = ROOT / "deploy/ansible/roles/spore_agent/files/preflight.py"
 
 

@@ -22,6 +22,8 @@ from tests.support.paths import ROOT
 from tests.support.recipes import TRAINER, validator
 from tests.tools.built_bundle import built_bundle
 
+pytestmark = pytest.mark.system
+
 SPOT = ROOT / "deploy/spot"
 GUIDE = (ROOT / "docs/guides/spot-instances.md").read_text()
 
@@ -54,6 +56,7 @@ def test_the_skypilot_task_recovers_after_a_preemption_and_waits_until_its_files
     assert task["envs"].keys() & {option.envvar for option in spore.commands["run"].params} == {"SPORE_SAFE_WAIT"}
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_start_commands_continue_a_run_on_the_next_rented_machine(tmp_path: Path) -> None:
     (start,) = re.findall(r"^(bash -c '.*?')\n```", GUIDE, re.MULTILINE | re.DOTALL)

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 ROLE = ROOT / "deploy/ansible/roles/spore_agent"
 
 

@@ -10,9 +10,12 @@ import yaml
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 ANSIBLE = ROOT / "deploy/ansible"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "taken"), [({"paths": ["runs/**"]}, True), ({"folders": ["runs/*/"]}, False)])
 def test_a_new_setting_is_not_distributed_until_every_host_is_upgraded(
     tmp_path: Path, released_code: Path, kind: dict, taken: bool

@@ -112,6 +112,7 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
             made.close()
 
 
+@pytest.mark.slow
 def test_jobs_share_a_node_and_continue_after_a_requeue_or_a_cancellation(slurm: Slurm, tmp_path: Path) -> None:
     token = guest_token(slurm.fleet, SCRIPT.read_text())
     requeued, cancelled, rejected = (slurm.submit(SPORE_TOKEN=each) for each in (token, token, "spore1-wrong"))

@@ -26,6 +26,8 @@ from tests.support.final_flushes import AMPLE_FLUSH_SECONDS
 from tests.support.paths import ROOT
 from tests.tools.built_bundle import built_bundle
 
+pytestmark = [pytest.mark.system, pytest.mark.deadline, pytest.mark.slow]
+
 ISSUER, NETWORK, BITS = "10.96.0.1", "10.96.0", 24
 JOIN_SECONDS = 20.0
 PATIENCE_SECONDS = 400.0  # reached only on a failure or on a very busy machine

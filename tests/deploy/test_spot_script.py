@@ -17,6 +17,8 @@ from tests.support.agents import tool
 from tests.support.metadata_servers import AwsService, serving
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 SCRIPT = ROOT / "deploy" / "spot" / "spore-spot.sh"
 PATIENCE_SECONDS = 90.0  # reached only on a failure
 STAND_IN = """#!/bin/sh

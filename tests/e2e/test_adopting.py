@@ -5,12 +5,16 @@ import shutil
 import time
 from dataclasses import replace
 
+import pytest
+
 from node.backup.ssh_index import FILE, note, remote_name
 from node.demo.local_fleet import Node, free_ports
 from protocol.chunks import digest_of
 from protocol.values import Record, State
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, lines, plain, running, spore, started, stopped
 from tests.support.final_flushes import put_all
+
+pytestmark = pytest.mark.system
 
 HOSTS = {
     "b": {"provider": "two"},

@@ -40,6 +40,7 @@ def put_many(fleet: LocalFleet, node: str, kind: str, count: int, folder: Path) 
     fleet.spore(node, "put", *map(str, files), "--kind", kind)
 
 
+@pytest.mark.slow
 def test_a_node_that_was_down_converges_after_one_exchange(tmp_path: Path) -> None:
     """No periodic digest is due for ten minutes, so the node must catch up from the comparison at session start."""
     hosts = {**HOSTS, "c": {**HOSTS["c"], "flush_seconds": GENEROUS_SECONDS}}
@@ -88,6 +89,7 @@ def four(made: Machines) -> Iterator[LocalFleet]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_the_halves_of_a_partition_converge_after_it_heals(tmp_path: Path) -> None:
     with machines(*sum(HALVES, ())) as made, four(made) as fleet:

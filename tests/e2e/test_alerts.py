@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet, Node, free_ports
 from node.pki.certificates import issue
@@ -25,6 +27,8 @@ from tests.support.paths import ROOT
 from tests.support.rented import Machine, token_of
 from tests.support.stub_trainer import PROJECT
 from tests.support.webhooks import SECRET, Webhook, write_settings
+
+pytestmark = pytest.mark.system
 
 THRESHOLDS = """
 not_continued_after: 2s
@@ -198,6 +202,7 @@ def read_if_present(path: Path) -> bytes:
         return b""
 
 
+@pytest.mark.slow
 def test_a_run_in_a_bucket_sends_its_own_alerts_before_it_exits(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Webhook() as webhook:

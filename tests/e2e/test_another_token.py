@@ -189,6 +189,7 @@ def test_an_expired_certificate_does_not_claim_a_name_that_another_node_has(home
     assert facts(gpu) == certificate
 
 
+@pytest.mark.release("upgrades")
 @pytest.mark.soak
 def test_a_token_applies_to_a_released_guest_once_its_issuer_is_upgraded(
     home: LocalFleet, gpu: Machine, tmp_path: Path

@@ -92,6 +92,7 @@ def test_without_aria2_the_native_transport_is_used_and_status_says_why(world: W
         (world.programs / "away").rename(world.programs / "aria2c")
 
 
+@pytest.mark.slow
 def test_without_space_for_a_second_file_the_native_transport_is_used(world: World, tmp_path: Path) -> None:
     content, filler = world.put("fourth"), world.disk / "somebody's"
     disk = os.statvfs(world.disk)
@@ -104,6 +105,7 @@ def test_without_space_for_a_second_file_the_native_transport_is_used(world: Wor
         filler.unlink()
 
 
+@pytest.mark.slow
 def test_the_download_continues_from_the_other_source_when_one_dies(world: World, tmp_path: Path) -> None:
     fleet, content = world.fleet, world.put("fifth")
     for node in "ab":

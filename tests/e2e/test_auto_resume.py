@@ -18,6 +18,8 @@ from tests.support.programs import OFFLINE, WITH_ONLY_LOOPBACK
 from tests.support.rented import KEEPERS, TRAINER_PYTHON, Machine, token_of
 from tests.support.stub_trainer import PROJECT
 
+pytestmark = [pytest.mark.system, pytest.mark.release("trainers")]
+
 SCENARIOS = (
     "dated_directories models_in_turn folds_in_one_directory own_choice sigterm two_ranks weights_only final_metrics"
     " early_stopping generators_of_ranks"
@@ -37,6 +39,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_each_training_call_continues_from_its_own_checkpoint(tmp_path: Path) -> None:
     env = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}

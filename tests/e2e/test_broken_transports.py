@@ -142,6 +142,7 @@ def test_a_changed_host_key_stops_ssh_before_any_data_and_a_relay_is_used(world:
         world.sshd.change_host_key(back=True)
 
 
+@pytest.mark.slow
 def test_corrupt_bytes_are_rejected_from_every_transport(world: World) -> None:
     """The receiver verifies data from rsync and from a relay. The transfer succeeds once the source is repaired."""
     fleet, content = world.fleet, os.urandom(3 * MIB)
@@ -172,6 +173,7 @@ def _is_like(path: Path, content: bytes) -> bool:
         return path.stat().st_size == len(content) and file.read(2000)[1000:] == content[1000:2000]
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resumes_later(world: World) -> None:
     fleet, content = world.fleet, os.urandom(12 * MIB)
     filler = world.disk / "somebody's"
@@ -201,6 +203,7 @@ def written_below(workshop: Path) -> int:
     return total
 
 
+@pytest.mark.slow
 def test_after_the_source_dies_only_the_missing_part_is_transferred(world: World) -> None:
     """Both the agent and the SSH server die, so no relay can fetch the file until the machine is back."""
     fleet, content = world.fleet, os.urandom(12 * MIB)

@@ -37,6 +37,7 @@ def test_weaker_guarantees_are_reported_and_the_newest_version_is_restored(store
         assert restored.read_bytes() == b"new"
 
 
+@pytest.mark.slow
 def test_a_rejected_version_is_not_sent_in_a_loop_and_adopt_tells_that_it_is_newer(store: Store) -> None:
     def is_second(asked: Asked) -> bool:
         return asked.method == "PUT" and asked.size == len(b"the second")

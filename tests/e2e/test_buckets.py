@@ -99,6 +99,7 @@ def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_
         assert "there is no spore backup" in fleet.spore("y", "adopt", f"{url}2", check=False).stderr
 
 
+@pytest.mark.slow
 def test_another_node_resumes_the_upload_when_the_uploader_dies(store: Store) -> None:
     url, content, dead = store.new_bucket(), Random(1).randbytes(41 * MIB), threading.Event()
 
@@ -126,6 +127,7 @@ def test_another_node_resumes_the_upload_when_the_uploader_dies(store: Store) ->
         assert stored()[:6] == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.slow
 def test_an_unreachable_bucket_blocks_nothing_and_receives_everything_when_it_is_back(store: Store) -> None:
     url, store.gate.down = store.new_bucket(), True
     with fleet_with(store, {"url": url}, flush_seconds=GENEROUS_SECONDS) as fleet:
@@ -172,6 +174,7 @@ def job(folder: Path) -> dict[str, bytes]:
     return files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [{}, {"b": {}, "c": {}}], ids=["alone", "in a fleet"])
 def test_a_job_that_ends_after_its_last_write_has_its_outputs_in_the_bucket(store: Store, others: Any) -> None:
     url = store.new_bucket()
@@ -203,6 +206,7 @@ def test_the_wait_covers_files_that_are_ingested_but_not_yet_committed(store: St
         assert not facts["safe"]
 
 
+@pytest.mark.slow
 def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(store: Store) -> None:
     url = store.new_bucket()
     with fleet_with(store, {"url": url, "folder": "outputs", "link": "~/out"}, ALONE) as fleet:

@@ -24,6 +24,7 @@ def empty(store: Store, url: str, below: str = "") -> None:
             store.sdk.delete_object(Bucket=url[5:], Key=key)
 
 
+@pytest.mark.slow
 def test_files_that_a_job_deletes_or_replaces_are_evicted_once_the_bucket_has_them(store: Store) -> None:
     url, kinds = store.new_bucket(), {"kinds": {"output": {"copy_max": "2 MiB", "versions": 1}}}
     small, large, *states = (bytes([n]) * size * MIB for n, size in enumerate((1, 3, 1, 1)))
@@ -76,6 +77,7 @@ def test_earlier_uploads_do_not_count_after_the_bucket_is_emptied_or_deleted(sto
         assert sorted(row["name"][-3:] for row in json.loads(done.stdout)["lost"]) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_a_second_run_reuses_the_prefix(store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     url = store.new_bucket()
     entry = {"url": url, "folder": "outputs"}

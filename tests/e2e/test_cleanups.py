@@ -13,6 +13,8 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import durable, holders, holds, running, started, written
 
+pytestmark = pytest.mark.system
+
 SECTIONS = {
     "kinds": {
         "game": {"roles": ["training"]},

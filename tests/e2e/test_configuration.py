@@ -17,6 +17,8 @@ from protocol.gossip.documents import CONFIGS, TOKENS
 from tests.support.agents import GENEROUS_SECONDS, logged, running, signalled, started
 from tests.support.command_line import spore
 
+pytestmark = pytest.mark.system
+
 HOSTS = {"a": {}, "b": {"issuer": True}, "nat": {"address": None}, "spot": {"ephemeral": True}}
 
 

@@ -70,6 +70,7 @@ def test_a_killed_receiver_resumes_its_download() -> None:
         assert not (fleet.nodes["b"].root / ".spore/staging/b").joinpath(plain(content)).exists()
 
 
+@pytest.mark.slow
 def test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder() -> None:
     content = os.urandom(48 * MIB)
     with running(THREE, min_copies=1, only=("a", "b")) as fleet:
@@ -86,6 +87,7 @@ def test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder() -> None
         assert fleet.nodes["a"].running
 
 
+@pytest.mark.slow
 def test_an_origin_that_dies_mid_transfer_sends_the_rest_after_its_restart() -> None:
     content = os.urandom(48 * MIB)
     with running(TWO, min_copies=1) as fleet:

@@ -124,6 +124,8 @@ def test_a_directory_and_a_database_without_a_snapshot_are_not_reported_as_searc
         assert fleet.ask("a", "find", key="game-9", glob="*hex8*")["unsearched_count"] == 1
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_a_database_that_only_released_agents_store_is_reported_and_can_be_fetched(
     released_code: Path, tmp_path: Path
 ) -> None:

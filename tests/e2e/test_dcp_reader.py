@@ -5,10 +5,14 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
+
 import spore
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.guests import enrol, scope_of
 from tests.support.resharding import ranks_of
+
+pytestmark = pytest.mark.system
 
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 

@@ -23,6 +23,8 @@ from tests.support.folders import read_folder, write_folder
 from tests.support.live_files import dump_of, program
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 MIB = 1 << 20
 FILES = {"config.json": b"{}", "one.bin": some_bytes(9 * MIB + 5, seed=1), "two.bin": some_bytes(40 * MIB, seed=2)}
 FULL = {"max_disk_usage_percent": 1, "min_free_disk_percent": 99}
@@ -119,6 +121,7 @@ def test_the_cap_does_not_apply_to_a_live_database(fleet: LocalFleet, tmp_path: 
         assert dump_of(tmp_path / "back.db") == writer.run("dump")
 
 
+@pytest.mark.slow
 def test_a_killed_get_of_a_live_database_continues_in_its_destination(fleet: LocalFleet, tmp_path: Path) -> None:
     name, back = "game/a/games/large.db", tmp_path / "back.db"
     words = ("get", name, "-o", str(back))

@@ -70,6 +70,7 @@ def test_a_failing_store_is_reported_and_skipped_and_catches_up_after_its_repair
             )
 
 
+@pytest.mark.slow
 def test_an_agent_whose_data_directory_fails_exits_with_an_error_and_replicates_after_a_restart(
     tmp_path: Path,
 ) -> None:

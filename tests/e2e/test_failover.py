@@ -73,6 +73,7 @@ def write_and_deliver(fleet: LocalFleet, number: int) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silently", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["closed", "filtered"])
 def test_transfers_fail_over_to_rsync_then_to_a_relay_and_fail_back(
     world: tuple[LocalFleet, Machines], silently: bool

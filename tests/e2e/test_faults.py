@@ -77,6 +77,7 @@ def test_sigterm_with_a_backlog_exits_in_time_logs_it_and_replicates_it_after_th
             holds(fleet, node, name, content)
 
 
+@pytest.mark.deadline
 def test_the_flush_deadline_is_met_when_peers_accept_nothing(fleet: LocalFleet, tmp_path: Path) -> None:
     """A two-second flush plus the shutdown must take well under the ten seconds that container runtimes allow."""
     with stopped(fleet, "b", "c"):
@@ -116,6 +117,7 @@ def test_sigterm_without_a_backlog_exits_with_0(fleet: LocalFleet, tmp_path: Pat
     started(fleet, "b")
 
 
+@pytest.mark.slow
 def test_a_frozen_node_is_declared_down_and_catches_up(fleet: LocalFleet, tmp_path: Path) -> None:
     content = os.urandom(100_000)
     with stopped(fleet, "c"):
@@ -145,6 +147,7 @@ def test_a_watched_file_larger_than_the_whole_wal_is_accepted(fleet: LocalFleet)
     durable(fleet, "b", "checkpoint/checkpoints/larger-than-the-log", plain(content))
 
 
+@pytest.mark.slow
 def test_a_full_wal_delays_puts_and_rejects_none(fleet: LocalFleet, tmp_path: Path) -> None:
     sources = []
     for number in range(150):  # over twice the WAL's capacity, while no peer receives anything for a while
@@ -174,6 +177,7 @@ def command(fleet: LocalFleet, node: str, *arguments: str) -> list[str]:
     return [sys.executable, "-m", "node.cli", *arguments, "--dir", str(fleet.nodes[node].folder)]
 
 
+@pytest.mark.slow
 def test_a_file_that_changes_during_its_upload_becomes_a_new_version_and_corrupts_no_replica() -> None:
     """The file is accepted by reference, without a private copy, and overwritten in place during a slow upload."""
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "1 MB/s"}}

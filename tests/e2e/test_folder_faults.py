@@ -16,6 +16,8 @@ from tests.support.folders import CHECKPOINT, PATH, bring, read_folder, write_fo
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.sshd import sshd_in
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def origin(tmp_path: Path) -> Bench:
@@ -53,6 +55,7 @@ for each in ("exchange", "rename", "rename_new", "fsync_dir", "syncfs", "unlink"
     setattr(Killed, each, step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mounted", [False, True])
 def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_intact(
     origin: Bench, disk: Path, mounted: bool

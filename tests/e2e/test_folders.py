@@ -13,6 +13,8 @@ from tests.support.checkpoints import COMPLETE, safetensors, wandb_log
 from tests.support.error_codes import printed_code
 from tests.support.folders import read_folder, write_folder
 
+pytestmark = pytest.mark.system
+
 STEP = "checkpoints/run/checkpoint-500"
 NAME = f"checkpoint/{STEP}"
 FILES = COMPLETE["Hugging Face Trainer"][1] | {
@@ -51,6 +53,7 @@ def test_a_checkpoint_is_intact_on_other_nodes_after_its_machine_is_lost(tmp_pat
         assert said.strip() == facts["blake3"]
 
 
+@pytest.mark.slow(cases=["of one file"])
 @pytest.mark.parametrize("part", ["", "/large.bin"], ids=["of all", "of one file"])
 def test_get_continues_with_another_copy_when_its_source_disappears(part: str) -> None:
     large = os.urandom(24 << 20)
@@ -128,6 +131,7 @@ def test_a_partial_checkpoint_is_never_published(killed: str) -> None:
             assert not there.exists() or read_folder(there) == FILES
 
 
+@pytest.mark.slow
 def test_newest_means_the_last_checkpoint_whose_data_survives(tmp_path: Path) -> None:
     """A machine dies while it uploads its newest checkpoint, so training resumes from the previous one."""
     with running(bandwidth_limit="1 MB/s") as fleet:

@@ -199,6 +199,7 @@ def test_a_snapshot_with_an_unreadable_path_is_restored_only_once(tmp_path: Path
         restore.assert_called_once()
 
 
+@pytest.mark.slow
 def test_the_saves_of_several_hosts_do_not_pile_up(tmp_path: Path) -> None:
     with (
         running({"home": {}, "a": {"ephemeral": True}, "b": {"ephemeral": True}}) as fleet,

@@ -8,11 +8,14 @@ import pytest
 import spore
 from tests.support.agents import durable, logged, running, written
 
+pytestmark = pytest.mark.system
+
 SIZE = 1 << 20
 STEPS = 7
 HOSTS: dict[str, dict[str, object]] = {"a": {}, "b": {}, "spot": {"ephemeral": True}}
 
 
+@pytest.mark.slow(cases=["through a hook"])
 @pytest.mark.parametrize("hook", [False, True], ids=["in the root", "through a hook"])
 def test_a_full_fleet_deletes_the_oldest_rotated_checkpoints_for_the_newest(hook: bool, tmp_path: Path) -> None:
     """Each peer has space for five checkpoints, and the trainer on the spot node keeps two."""

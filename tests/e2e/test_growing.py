@@ -17,6 +17,8 @@ from tests.support.agents import GENEROUS_SECONDS, durable, holds, lines, runnin
 from tests.support.blobstores import Bench
 from tests.support.ingestors import Node
 
+pytestmark = pytest.mark.system
+
 
 def test_an_open_log_is_ingested_and_ingested_again_after_it_grows(tmp_path: Path) -> None:
     node = Node(tmp_path)

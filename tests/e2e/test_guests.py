@@ -64,6 +64,7 @@ def games_in(fleet: LocalFleet, name: str) -> int:
         return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
 
 
+@pytest.mark.slow
 def test_self_play(tmp_path: Path) -> None:
     first, second = os.urandom(3 << 20), os.urandom(1_000)
     with running() as fleet:
@@ -180,6 +181,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.slow
 def test_a_guest_with_a_small_quota_restarts_from_zero_and_goes_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

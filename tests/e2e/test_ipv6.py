@@ -13,6 +13,8 @@ from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import ROUTING, durable, started, written
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.processes
 def test_a_node_joins_and_receives_replicas_on_an_ipv6_only_network(tmp_path: Path) -> None:

@@ -63,6 +63,7 @@ def test_large_puts_and_gets(tmp_path: Path) -> None:
         assert CONTENT.startswith(first + rest)
 
 
+@pytest.mark.slow
 def test_a_get_whose_version_is_pruned_returns_the_newer_one(tmp_path: Path) -> None:
     """The command and the Python client have received bytes by then. The download of `small` has sent them none."""
     kinds = {"kinds": {"run": {"paths": ["runs/**"], "versions": 1}}}

@@ -11,6 +11,8 @@ from node.reader.catalog import encode_line, file_entry
 from tests.support.agents import GENEROUS_SECONDS, logged, running
 from tests.support.trees import write
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("crash", "loses_manifest", "is_kept"),

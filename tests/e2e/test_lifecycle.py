@@ -19,6 +19,8 @@ from tests.support.agents import GENEROUS_SECONDS, ROUTING, durable, one_sentenc
 from tests.support.paths import ROOT
 from tests.support.recipes import installed
 
+pytestmark = pytest.mark.system
+
 HOSTS = {
     "a": {"provider": "one"},  # its last flush is meant to run out of time
     "b": {"provider": "two"},

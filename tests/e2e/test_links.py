@@ -19,6 +19,8 @@ from tests.e2e.test_mounts import sent_bytes
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, holds, lines, running, written
 from tests.support.ingestors import Node
 
+pytestmark = pytest.mark.system
+
 NAME, LINK = "run/runs/step-1.pt", "run/runs/latest.pt"
 
 
@@ -77,6 +79,7 @@ def _to_a_folder(node: Node) -> str:
     return "folder"
 
 
+@pytest.mark.slow(cases=["_to_nothing", "_in_a_circle"])
 @pytest.mark.parametrize("target", [_out, _to_nothing, _in_a_circle, _to_a_folder])
 def test_a_symlink_to_anything_but_a_file_in_the_root_is_ignored(node: Node, target: Callable[[Node], str]) -> None:
     node.old("runs/step-1.pt")

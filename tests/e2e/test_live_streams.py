@@ -192,6 +192,7 @@ def test_the_last_snapshot_of_a_small_database_is_kept_when_it_is_recreated(firs
         no_faults(fleet)
 
 
+@pytest.mark.slow
 def test_files_of_a_shared_kind_keep_their_paths_and_survive_the_final_flush() -> None:
     """One is a log, and the other a database with a rollback journal."""
     rented = {**HOSTS["a"], "ephemeral": True, "issuer": False, "flush_seconds": GENEROUS_SECONDS}
@@ -262,6 +263,7 @@ def test_a_database_is_copied_whole_until_every_host_has_streams_and_its_file_ou
         no_faults(fleet)
 
 
+@pytest.mark.slow
 def test_the_commands_for_whole_versions_apply_to_a_stream(store: Store) -> None:
     name, url, hosts = "run/runs/study", store.new_bucket(), {**HOSTS, "d": {"provider": "four", "ephemeral": True}}
     backups = [{"url": f"{url}/backup", "schedule": "live"}]
@@ -340,6 +342,7 @@ def test_where_and_ls_describe_the_holders_file_of_a_small_database_that_has_lat
         assert (row["digest"], row.get("stream"), found.get("stream")) == (found["digest"], None, None)
 
 
+@pytest.mark.slow
 def test_the_demo_rebuilds_a_stream_from_each_root_and_notices_a_lost_one() -> None:
     with running(sections=KINDS, copy_max="1 MiB") as fleet, program(fleet.nodes["a"].root / PATH) as writer:
         writer.path.parent.mkdir()

@@ -3,12 +3,16 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from node.cli.views.summary import health_lines
 from node.dashboard.safety import Evidence
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import running
 from tests.support.rented import Machine
 from tests.support.webhooks import Webhook, write_settings
+
+pytestmark = pytest.mark.system
 
 SAVES = "head -c 300000 /dev/urandom >$0/results.bin; exit 9"
 

@@ -12,6 +12,8 @@ from tests.support.mirrors import read, write
 from tests.support.rented import Machine
 from tests.support.transfers import some_files
 
+pytestmark = pytest.mark.system
+
 FILES = some_files(40, large=1)
 FIRST = {"Run/a": b"1", "deep/Model.pt": b"upper", "other": b"2"}
 TWINS = FIRST | {"run/b": b"3", "deep/model.pt": b"lower"}

@@ -144,6 +144,7 @@ def test_a_changed_directory_sends_its_changes_and_outlives_its_machine_and_its_
         no_faults(fleet)
 
 
+@pytest.mark.slow
 def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_path: Path) -> None:
     ours, theirs = write_folder(tmp_path / "ours", FILES), write_folder(tmp_path / "theirs", FILES | {"b": b"of b"})
     with running() as fleet:
@@ -193,6 +194,7 @@ def test_another_writer_and_an_archive_replace_a_snapshot_without_losing_it(tmp_
         no_faults(fleet)
 
 
+@pytest.mark.slow
 def test_a_guest_reads_a_snapshot_and_a_root_that_becomes_shared_gets_archives(tmp_path: Path) -> None:
     source = write_folder(tmp_path / "set", FILES)
     with running(min_copies=1) as fleet:
@@ -222,6 +224,7 @@ def test_a_guest_reads_a_snapshot_and_a_root_that_becomes_shared_gets_archives(t
         no_faults(fleet)
 
 
+@pytest.mark.release("kills")
 @pytest.mark.soak
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("kept", [1, 4])

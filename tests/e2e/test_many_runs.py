@@ -1,8 +1,12 @@
 """Listings on a cluster with more ended runs than an agent describes afresh."""
 
+import pytest
+
 from tests.benchmarks.bench_many_runs import HOSTS, train
 from tests.support.agents import running
 from tests.support.many_runs import HOUR_MS, multiply
+
+pytestmark = pytest.mark.system
 
 
 def test_old_runs_are_listed_and_restored_and_a_new_run_need_not_list_them(tmp_path):

@@ -240,6 +240,8 @@ def test_a_laptop_joins_with_one_command_and_stores_no_replicas(fleet: LocalFlee
             os.kill(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), signal.SIGKILL)
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_a_released_agent_on_either_side_is_reported(released_code: Path, source: Path) -> None:
     with LocalFleet(source.parent / "f", {"new": {}, "old": {}}) as fleet:
         released.keep_released(fleet, released_code, "old")

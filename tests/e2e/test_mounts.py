@@ -85,6 +85,7 @@ def sent_bytes(fleet: LocalFleet, node: str) -> int:
     return int(float(found[1]))
 
 
+@pytest.mark.slow
 def test_hosts_that_create_a_store_at_the_same_time_agree_on_its_uuid(sshd: Sshd, tmp_path: Path) -> None:
     together = Barrier(2, timeout=GENEROUS_SECONDS)
 
@@ -133,6 +134,7 @@ def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_s
             assert target.read_bytes() == content
 
 
+@pytest.mark.slow
 def test_a_shared_root_peer_resumes_the_download_when_the_receiver_dies(sshd: Sshd, tmp_path: Path) -> None:
     with group(sshd, tmp_path, listed=True, bandwidth_limit="4 MB/s") as (fleet, folder):
         content = os.urandom(24 * MIB)
@@ -162,6 +164,7 @@ def staged(folder: Path, node: str) -> bool:
     return any((folder / ".spore/staging" / node).glob("*.leaves"))
 
 
+@pytest.mark.slow
 def test_a_live_database_is_streamed_by_its_writers_host_only_and_outlives_the_member_that_stored_it(
     sshd: Sshd, tmp_path: Path
 ) -> None:

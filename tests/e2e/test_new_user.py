@@ -160,6 +160,7 @@ def uninstall(user: User) -> None:
     assert [os.listdir(user.folder / name) for name in ("a", "b", "c", "home")] == [[]] * 4
 
 
+@pytest.mark.slow
 def test_from_the_first_command_to_uninstalling(user: User) -> None:
     create_cluster(user)
     add_machines_and_change_a_setting(user)

@@ -24,6 +24,8 @@ from tests.support.live_files import dump_of, program
 from tests.support.rented import Machine, token_of
 from tests.support.trees import files_of, write
 
+pytestmark = pytest.mark.system
+
 TRAINER = """
 import os, sys, zipfile
 from node.ipc.client import Client
@@ -267,6 +269,7 @@ def test_a_node_that_joins_keeps_its_old_data_for_adopt_and_does_not_bring_it_ba
         assert_all_is_back(fleet, old)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_peer", [False, pytest.param(True, marks=soak)])
 def test_a_watch_that_no_peer_stores_is_read_from_its_own_root(tmp_path, has_peer):
     write(tmp_path / "notes/plan.txt", b"plan")

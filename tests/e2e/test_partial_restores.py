@@ -205,6 +205,7 @@ class Bucket:
         return subprocess.run(command, env=self.machine.env, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sample_bytes", [100, pytest.param(100_000, marks=pytest.mark.soak)])  # in a bundle, and not
 def test_damaged_parts_in_a_bucket(store: Store, tmp_path: Path, sample_bytes: int) -> None:
     files = outputs(sample_bytes)

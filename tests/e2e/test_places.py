@@ -18,6 +18,8 @@ from tests.support.lengths import scaled
 from tests.support.rented import SPORE, Machine, token_of
 from tests.support.trees import write
 
+pytestmark = pytest.mark.system
+
 SSH = b'#!/bin/sh\nfor last; do :; done\nexec sh -c "$last"\n'  # runs the remote command here
 COMMAND = 'echo started; until [ -e "$0" ]; do sleep 0.05; done; rm "$0"; exit $1'
 ROUNDS_MAX = 3  # of pasting: a newly watched directory may have a symlink of its own

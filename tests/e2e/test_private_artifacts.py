@@ -10,6 +10,8 @@ from tests.support.agents import durable, running
 from tests.support.checkpoints import COMPLETE
 from tests.support.folders import write_folder
 
+pytestmark = pytest.mark.system
+
 OWNER, MEMBER = 54_321, 54_322  # two users, both in the agent's group
 
 

@@ -95,6 +95,7 @@ def terminals(tmp_path: Path) -> Iterator[Terminals]:
                 stop_agent(directory, now=True)
 
 
+@pytest.mark.slow
 def test_the_quick_start_finishes_its_run_and_leaves_an_issuer(terminals: Terminals, tmp_path: Path) -> None:
     section = (ROOT / "README.md").read_text().partition("## Quick start")[2].partition("\n## ")[0]
     saved = trainer.save_checkpoint(tmp_path / "b/checkpoints/step-1000", b"weights")

@@ -21,6 +21,8 @@ from tests.support.agents import GENEROUS_SECONDS, ROUTING, running, started
 from tests.support.folders import write_folder
 from tests.support.guests import enrol, scope_of
 
+pytestmark = pytest.mark.system
+
 MIB = 1 << 20
 LARGE = random.Random(1).randbytes(9 * MIB + 13)
 FILES = {"large": LARGE, "deep/small": b"0123456789", "deep/empty": b""}
@@ -166,6 +168,8 @@ def test_a_reader_fetches_little_and_outlives_a_holder(fleet: LocalFleet) -> Non
     assert reader.read(scattered) == expected  # from whole chunks, as no second holder confirms the spans
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_older_agents_serve_and_read_ranges(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path / "old", commit=released.BEFORE_STREAMS)
     hosts, kinds = {**HOSTS, "c": {"provider": "three"}}, {"kinds": {"data": {"min_copies": 1}}}

@@ -16,6 +16,8 @@ from tests.support.agents import durable, running
 from tests.support.checkpoints import lacks, named_writer
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 RUN = """
 import wandb
 with wandb.init(project="tests") as run:
@@ -93,6 +95,7 @@ def wandb_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_a_finished_wandb_run_is_complete(wandb_run: Path, tmp_path: Path) -> None:
     assert (named_writer(wandb_run), lacks(wandb_run)) == ("wandb", "")
     copy = shutil.copytree(wandb_run, tmp_path / wandb_run.name)
@@ -110,6 +113,7 @@ def test_a_wandb_run_without_its_exit_record_is_incomplete(wandb_run: Path, tmp_
     assert lacks(copy) == f"{log.name} is missing"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_orbax_checkpoint_arrives_intact_and_loads(tmp_path: Path) -> None:
     """Orbax's manager deletes each checkpoint as soon as the next is complete."""

@@ -24,6 +24,8 @@ from protocol.errors import SporeError
 from tests.support.agents import GENEROUS_SECONDS, durable, holds, logged, running, signalled, started, written
 from tests.support.command_line import spore
 
+pytestmark = pytest.mark.system
+
 
 def follow(fleet: LocalFleet, node: str, advice: str, issuer: str = "a", skip: str = "\0") -> None:
     """Run the commands in a message, except those that contain `skip`. Administration runs on the issuer."""
@@ -120,6 +122,7 @@ def test_an_issuer_that_was_off_for_months_renews_or_rejoins_and_keeps_its_key(f
     assert load_node(folder)[0].node == "old"
 
 
+@pytest.mark.slow
 def test_an_issuer_with_another_ca_rejoins_without_its_key(fleet: LocalFleet) -> None:
     folder = fleet.folder / "retired"
     shutil.copy(fleet.folder / "a/identity/ca.key", folder / "identity")
@@ -182,6 +185,7 @@ def test_a_removal_names_the_shared_token_that_it_ends_and_can_restore_it(fleet:
         assert not joins("spot3")
 
 
+@pytest.mark.slow
 def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pytest.MonkeyPatch) -> None:
     with running({"a": {}, "b": {"role": "training"}, "never": {}}, only=("a", "b"), min_copies=1) as fleet:
         a, guest = fleet.folder / "a", ("token", "--guest", "--read", "model/*", "--dir", fleet.folder / "a")
@@ -219,6 +223,7 @@ def test_a_clone_an_unlisted_node_and_a_host_that_never_started(monkeypatch: pyt
         assert spore(*guest).exit_code == 0  # although the new member has not started
 
 
+@pytest.mark.slow
 def test_the_configuration_and_no_token_survives_a_rotation_that_follows_the_advice() -> None:
     with running({"a": {}, "b": {"issuer": True}, "c": {}}) as fleet:
         a = fleet.folder / "a"
@@ -243,6 +248,7 @@ def test_the_configuration_and_no_token_survives_a_rotation_that_follows_the_adv
         assert spore("join", token(fleet, "b", ephemeral=True), fleet.folder / "new", "--node", "new").exit_code == 0
 
 
+@pytest.mark.slow
 def test_a_fleet_that_was_off_for_a_hundred_days_starts_again_and_survives_its_first_issuer() -> None:
     with running({"a": {}, "b": {}, "c": {}}, only=("a", "b"), min_copies=1) as fleet:
         written(fleet, "b", "models/best.pth", b"weights")

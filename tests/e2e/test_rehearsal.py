@@ -19,6 +19,8 @@ from tests.support.agents import GENEROUS_SECONDS
 from tests.support.command_line import until
 from tests.support.recipes import installed
 
+pytestmark = pytest.mark.system
+
 TRAIN = f"{sys.executable} -I {trainer.__file__} outputs 1000000 0.05"
 # It resumes only if it is given a file, and dies of SIGTERM. Its side file is open, and outside the project.
 COUNT = """
@@ -81,6 +83,7 @@ def test_a_trainer_that_resumes_and_saves_on_the_signal_passes(project: Project)
     assert Path(found["kept"], "attempt-1", Path(found["checkpoint"]).name).is_dir()
 
 
+@pytest.mark.slow
 def test_a_trainer_that_starts_over_fails(project: Project, tmp_path: Path) -> None:
     found = project.rehearse(1, "--checkpoints", "*.dat", "--", "python", "-c", COUNT)
     assert found["result"] == "started_over"
@@ -100,6 +103,7 @@ def test_a_directory_with_files_is_refused_and_left_alone(project: Project) -> N
     assert trainer.read_checkpoint(project.folder / "outputs/checkpoint-5") == saved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_killed_rehearsal_leaves_no_process_and_keeps_every_file(project: Project, number: int) -> None:
     (project.folder / "outputs").mkdir()
@@ -121,6 +125,7 @@ def is_running(process: psutil.Process) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_the_command_is_not_killed_within_its_first_save(project: Project) -> None:
     """Before training_args.bin exists, the Trainer's first checkpoint looks like another program's whole one."""
     script = """

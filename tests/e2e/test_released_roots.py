@@ -10,7 +10,7 @@ from tests.support.command_line import spore
 from tests.support.released import BEFORE_CATALOG, keep_released, unpacked
 from tests.support.rented import Machine, token_of
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.system, pytest.mark.release("upgrades")]
 
 
 @pytest.fixture(scope="module")

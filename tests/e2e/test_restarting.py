@@ -61,6 +61,7 @@ def test_a_bug_fails_a_pending_safe_and_the_restarted_agent_delivers_what_it_had
         durable(fleet, "a", "checkpoint/kept", plain(content))
 
 
+@pytest.mark.slow
 def test_sigterm_during_a_restart_still_runs_the_final_flush() -> None:
     with running(only=("b", "c"), flush_seconds=60) as fleet:
         start_buggy(fleet, "a")

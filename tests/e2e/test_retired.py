@@ -158,6 +158,7 @@ def test_a_wrong_rule_loses_no_durable_save(rule, kept_share, tmp_path):
         fleet.until(has_all, "every save is restored", GENEROUS_SECONDS)
 
 
+@pytest.mark.release("upgrades", cases=["old *"])
 @pytest.mark.soak
 @pytest.mark.parametrize("old", ["a", "b"], ids=["old writer", "old holder"])
 def test_a_half_upgraded_cluster_goes_back_to_a_retired_save(old, tmp_path):
@@ -194,6 +195,7 @@ def test_a_bucket_keeps_retired_saves_and_the_run_goes_back_to_one(store: Store,
         run.end()
 
 
+@pytest.mark.release("upgrades")
 @pytest.mark.soak
 def test_the_last_release_does_not_see_a_retired_save_in_a_bucket_and_continues_the_run(store: Store, tmp_path):
     code = released.unpacked(tmp_path / "old", commit=released.BEFORE_CATALOG)

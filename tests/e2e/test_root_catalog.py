@@ -9,6 +9,8 @@ from node.reader.store import Reader
 from protocol.values import State
 from tests.support.agents import durable, running, started, written
 
+pytestmark = pytest.mark.system
+
 
 def test_the_catalog_follows_deletions_and_returns_after_it_was_lost():
     with running({"a": {}, "b": {}}) as fleet:

@@ -23,6 +23,8 @@ from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: 
 from tests.support.rented import SCRIPTS, TRAINER_PYTHON, Machine
 from tests.support.set_ups import SetUp, set_ups
 
+pytestmark = pytest.mark.system
+
 ENDLESS = 10**6
 
 
@@ -100,6 +102,7 @@ def test_without_the_other_nodes_a_run_neither_restarts_nor_is_called_safe(set_u
         finishes(machine, "unknown", 10, "--again")  # it may have finished, now that its files are safe
 
 
+@pytest.mark.slow
 @set_ups(ci="fleet")
 def test_a_writer_that_was_replaced_while_it_was_frozen_stops(set_up: SetUp, tmp_path: Path) -> None:
     with set_up.rent(tmp_path / "1", "frozen") as first, set_up.rent(tmp_path / "2", "next") as second:
@@ -154,6 +157,7 @@ def test_as_pid_1_it_joins_reaps_orphans_and_survives_sigterm(set_up: SetUp, tmp
         assert listed(set_up, "contained", "preempted")["step"] == last_step(machine)
 
 
+@pytest.mark.slow
 @set_ups(ci="fleet")
 def test_the_workers_of_torchrun_save_on_a_notice(set_up: SetUp, tmp_path: Path) -> None:
     torchrun = [TRAINER_PYTHON, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
@@ -169,6 +173,7 @@ def test_the_workers_of_torchrun_save_on_a_notice(set_up: SetUp, tmp_path: Path)
         assert listed(set_up, "ranks", "preempted")["step"] == step
 
 
+@pytest.mark.slow
 def test_a_laptop_that_only_dials_out_keeps_the_run_of_a_rented_machine(tmp_path: Path) -> None:
     hosts = {"laptop": {"address": None}, "gpu": {"ephemeral": True}}
     with running(hosts) as pair:
@@ -192,6 +197,7 @@ def test_a_laptop_that_only_dials_out_keeps_the_run_of_a_rented_machine(tmp_path
             assert f"begins at {step}\n" in second.said()
 
 
+@pytest.mark.slow(cases=["False"])
 @pytest.mark.parametrize("guest", [False, True])
 def test_one_keeper_is_enough_for_rented_machines_that_replace_each_other(tmp_path: Path, guest: bool) -> None:
     """This is also the laptop behind `ssh -R`."""

@@ -92,6 +92,7 @@ def kept_documents(store: Store, url: str) -> int:
     return sum(-1 if key.endswith(".removed") else 1 for key in keys_of(store, url) if "/snapshots/" in key)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(store: Store, tmp_path: Path) -> None:
     url = f"{store.new_bucket()}/runs"
     with Machine(tmp_path / "1", store.env) as machine:
@@ -126,6 +127,7 @@ def test_a_checkpoint_survives_a_restart_from_zero_and_the_run_goes_back_to_it(s
         assert not list((three.data / "runs").glob(".*"))
 
 
+@pytest.mark.slow
 def test_another_machine_holds_a_snapshot_of_a_live_run(store: Store, tmp_path: Path) -> None:
     url = f"{store.new_bucket()}/runs"
     with Machine(tmp_path / "gpu", store.env) as gpu, Machine(tmp_path / "laptop", store.env) as laptop:
@@ -150,6 +152,7 @@ def test_another_machine_holds_a_snapshot_of_a_live_run(store: Store, tmp_path: 
         assert held not in [row["snapshot"] for row in reader.listed()]
 
 
+@pytest.mark.slow
 def test_another_machine_sees_a_run_and_its_output_and_restores_one_file(store: Store, tmp_path: Path) -> None:
     url, weights = f"{store.new_bucket()}/runs", os.urandom(9 << 20)
     with Machine(tmp_path / "1", store.env) as one, Machine(tmp_path / "2", store.env) as two:

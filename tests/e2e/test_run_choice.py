@@ -11,6 +11,8 @@ import pytest
 from node.run.checkpoint.injected.spore_auto_resume import DECLINED
 from tests.support.set_ups import SetUp, set_ups
 
+pytestmark = pytest.mark.system
+
 # Follows the file `plan`, so that the command line stays the same. `name@seconds` saves with a wrong clock.
 TRAINER = """
 import os, pathlib, sys, time, zipfile
@@ -65,6 +67,7 @@ def run(set_up: SetUp, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return Run(set_up, tmp_path_factory.mktemp("run"))
 
 
+@pytest.mark.slow(cases=["fleet-abcd"])
 @pytest.mark.parametrize("homes", ["aaaa", "abcd"])
 @set_ups(ci="fleet")
 def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, homes: str) -> None:
@@ -80,6 +83,7 @@ def test_a_descendant_is_newer_than_its_ancestor_but_a_restart_is_not(run: Run, 
     assert "is restored to ckpt_3.pt" in run.attempt("", home=homes[3])
 
 
+@pytest.mark.slow(cases=["fleet-ckpt_2*"])
 @pytest.mark.parametrize(
     ("first", "second", "loaded"),
     [
@@ -99,6 +103,7 @@ def test_a_command_that_prefers_another_checkpoint_is_protected_silently(
     assert run.kept("protected") == first.split()[-1:]
 
 
+@pytest.mark.slow(cases=["fleet-<*"])
 @pytest.mark.parametrize(
     "plan", ["<s/ckpt_2.pt s/ckpt_1.pt", "<first/ckpt_9.pt s/ckpt_1.pt", "s/ckpt_1.pt <s/ckpt_4.pt s/ckpt_3.pt"]
 )
@@ -128,6 +133,7 @@ def test_a_start_that_automatic_resume_has_explained_gets_no_advice(run: Run) ->
     assert "ckpt_4.pt" in run.kept("protected")
 
 
+@pytest.mark.slow(cases=["fleet-"])
 @pytest.mark.parametrize("earlier_call", ["", "<last.ckpt"])
 @set_ups(ci="fleet")
 def test_a_declined_checkpoint_is_kept_when_it_is_overwritten(run: Run, earlier_call: str) -> None:

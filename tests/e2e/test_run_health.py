@@ -88,6 +88,7 @@ def test_every_command_shows_that_the_saves_of_a_guest_are_refused_and_then_its_
             assert fleet.spore("keeper-2", "runs", "run8", check=False).returncode == 1
 
 
+@pytest.mark.slow
 def test_a_run_says_at_its_first_save_that_the_default_limit_is_too_low(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

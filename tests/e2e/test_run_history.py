@@ -18,6 +18,8 @@ from tests.support.error_codes import printed_code
 from tests.support.rented import KEEPERS, Machine, token_of
 from tests.support.set_ups import set_ups
 
+pytestmark = pytest.mark.system
+
 # Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
 TRAINER = """
 import os, sys, time, zipfile

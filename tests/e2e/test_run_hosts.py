@@ -110,6 +110,7 @@ def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(set_up: Set
     assert files_of(alone) == shares[1] | shares[0] | trackers
 
 
+@pytest.mark.slow(cases=["True-fleet"])
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_an_interrupted_restore_continues_within_a_file(
     set_up: SetUp, hosts: list[Machine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
@@ -171,6 +172,7 @@ def test_a_save_is_restored_alike_from_an_agent_that_states_no_shares(
         os.umask(umask)
 
 
+@pytest.mark.slow
 def test_hosts_agree_on_files_of_their_own_and_copy_those_that_only_the_first_writes(hosts: list[Machine]) -> None:
     own = [{"step-1/state.pt": saved(host)} for host in range(2)]
     own[1] = {"step-0/state.pt": saved(3)} | own[1]  # no restore overwrites this one on the machine that changes ranks
@@ -191,6 +193,7 @@ def spore(machine: Machine, *words: object) -> str:
     return subprocess.run(command, env=machine.env, cwd=ROOT, check=True, capture_output=True, text=True).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("good", "later"), [("step-90", "step-{}"), ("last", "last")])
 def test_a_job_that_ignores_its_checkpoint_is_rolled_back_with_the_printed_command(
     hosts: list[Machine], tmp_path: Path, good: str, later: str
@@ -236,6 +239,7 @@ def test_a_job_that_ignores_its_checkpoint_is_rolled_back_with_the_printed_comma
         assert files_of(machine)[f"{good}/state.pt"] == state(9)
 
 
+@pytest.mark.slow
 def test_a_host_that_starts_again_stops_the_other(hosts: list[Machine]) -> None:
     first, second = hosts
     start(second, 1, "stops", WAITING).heard(r"waiting up to 900 s for the other hosts.*not host 0")
@@ -252,6 +256,7 @@ def test_a_host_that_starts_again_stops_the_other(hosts: list[Machine]) -> None:
     assert [machine.wait() for machine in hosts] == [75, 75]
 
 
+@pytest.mark.slow
 def test_under_a_launcher_each_rank_has_a_wrapper_and_hosts_may_share_the_directory(
     set_up: SetUp, tmp_path: Path
 ) -> None:

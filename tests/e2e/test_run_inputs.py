@@ -110,6 +110,7 @@ def test_later_attempts_get_the_first_version_until_the_user_asks_for_the_newest
     fleet.ask("b", "release", name="code", label="run-input")
 
 
+@pytest.mark.slow
 def test_the_command_does_not_start_without_its_inputs_or_with_inputs_among_its_outputs(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
@@ -133,6 +134,7 @@ def test_the_command_does_not_start_without_its_inputs_or_with_inputs_among_its_
         assert (project / "in/tool").read_text() == "1"
 
 
+@pytest.mark.slow
 def test_a_run_without_a_snapshot_keeps_its_versions_and_a_deleted_one_does_not(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
@@ -177,6 +179,7 @@ def test_all_hosts_of_a_job_get_the_same_version(fleet: LocalFleet, tmp_path: Pa
             assert (host.disk / "code/version").read_text() == "1"
 
 
+@pytest.mark.slow
 def test_a_second_guest_gets_a_large_input_that_was_rewritten_on_the_only_node(tmp_path: Path) -> None:
     first = "1" * (6 << 20)
     with running({"a": {}}, copy_max="1MB") as home:

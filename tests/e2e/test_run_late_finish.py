@@ -6,12 +6,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.gates import error
 from tests.support.rented import Machine
+
+pytestmark = pytest.mark.system
 
 
 def line(fleet: LocalFleet, node: str, folder: Path, script: str, *options: str) -> list[str]:
@@ -21,6 +25,7 @@ def line(fleet: LocalFleet, node: str, folder: Path, script: str, *options: str)
     return [sys.executable, "-m", "node.cli", "run", *place, "--wait", "0", *options, "--", *command]
 
 
+@pytest.mark.slow
 def test_removing_a_lost_node_finishes_only_the_runs_that_succeeded_and_are_unchanged(tmp_path: Path) -> None:
     with running() as fleet:
 

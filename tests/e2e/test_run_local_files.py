@@ -15,6 +15,8 @@ from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups
 from tests.support.trees import safetensors, write
 
+pytestmark = pytest.mark.system
+
 LOAD = "import sys; print('loaded', open(sys.argv[1], 'rb').read()[-4:].decode(), flush=True)"
 
 
@@ -35,6 +37,7 @@ def is_watched(machine: Machine) -> bool:
         return any(row["watched"] for row in client.ask("watches"))
 
 
+@pytest.mark.slow(cases=["*-after-1000", "*-before-0900"])
 @pytest.mark.parametrize(("copied", "loaded"), [("never", "1000"), ("before", "0900"), ("after", "1000")])
 @set_ups(ci="home", without="to")
 def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copied: str, loaded: str) -> None:
@@ -60,6 +63,7 @@ def test_an_attempt_is_killed_with_its_agent(set_up: SetUp, tmp_path: Path, copi
         assert bool(machine.set_aside("model.safetensors")) is (copied != "never")
 
 
+@pytest.mark.slow(cases=["*-rollback-*"])
 @pytest.mark.parametrize(
     ("meanwhile", "loaded"),
     [("nothing", "9000"), ("rollback", "0100"), pytest.param("successor", "0200", marks=pytest.mark.soak)],

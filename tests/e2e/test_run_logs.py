@@ -65,6 +65,7 @@ def test_output_outlives_its_machine_and_is_followed_across_a_move(set_up: SetUp
     shown(set_up.fleet, "moving", "with 0\n")
 
 
+@pytest.mark.slow
 @set_ups(ci="fleet", without="to")
 def test_a_guests_traceback_is_kept_and_its_merges_are_no_regression(set_up: SetUp, tmp_path: Path) -> None:
     arguments = ("token", "--guest", "--write", "rented/*")
@@ -156,6 +157,7 @@ def test_the_size_and_the_attempts_are_bounded(fleet: LocalFleet) -> None:
         fleet.ask("keeper-1", "run_log", run="long", after={"session": "text"})
 
 
+@pytest.mark.slow
 def test_a_bucket_keeps_the_output_of_each_machine(store: Store, tmp_path: Path) -> None:
     to = ("--to", f"{store.new_bucket()}/runs")
     with Machine(tmp_path / "1", store.env) as first:

@@ -14,6 +14,8 @@ from tests.support.layouts import LAYOUTS
 from tests.support.rented import Machine, token_of
 from tests.support.trees import safetensors, write
 
+pytestmark = pytest.mark.system
+
 SAVE_BYTES = 6 << 20  # too large for a pack
 
 
@@ -76,6 +78,7 @@ def test_safe_sends_the_lost_files_of_an_ended_run_again(fleet, tmp_path, is_gue
     assert {path: (tmp_path / "back" / path).read_bytes() for path in files} == files
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_a_run_uploads_again_what_its_bucket_has_lost(store, tmp_path):
     url = f"{store.new_bucket()}/runs"
@@ -99,6 +102,7 @@ def test_a_run_uploads_again_what_its_bucket_has_lost(store, tmp_path):
         assert (machine.outputs / "model.safetensors").read_bytes() == content
 
 
+@pytest.mark.slow
 def test_a_job_sends_a_lost_share_again_before_it_exits(fleet, tmp_path):
     layout = LAYOUTS["DCP"]
     contents = [os.urandom(SAVE_BYTES), os.urandom(SAVE_BYTES)]

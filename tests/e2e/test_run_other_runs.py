@@ -15,6 +15,8 @@ from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups
 from tests.support.trees import safetensors, write
 
+pytestmark = pytest.mark.system
+
 UNFINISHED = 3
 
 
@@ -79,6 +81,7 @@ def test_the_saves_of_a_release_without_records_are_recognized(machine: Machine)
     assert train(machine, "old") == UNFINISHED, machine.said()
 
 
+@pytest.mark.slow
 @set_ups(ci="fleet", without="to")  # there, only --purge records a deletion
 def test_the_saves_of_a_deleted_run_are_not_inherited(set_up: SetUp, machine: Machine) -> None:
     assert train(machine, "gone") == UNFINISHED, machine.said()

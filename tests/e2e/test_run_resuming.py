@@ -18,6 +18,8 @@ from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: 
 from tests.support.rented import TRAINER_PYTHON, Machine
 from tests.support.set_ups import SetUp, set_ups
 
+pytestmark = pytest.mark.system
+
 SAVE = "echo $$ >$0/ckpt-{}.pt"
 # Reads the checkpoint that its arguments name, and saves the next step.
 TRAIN = """
@@ -78,6 +80,7 @@ def test_a_command_that_starts_over_is_stopped_although_the_agent_opens_its_chec
         assert "as in --resume-args" in machine.said()
 
 
+@pytest.mark.slow
 @set_ups(ci="home")
 def test_a_directory_that_is_overwritten_without_a_read_is_not_resumed(machine: Machine) -> None:
     first = "mkdir $0/step-5; echo 5 | tee $0/step-5/model.pt >$0/step-5/optimizer.pt; exit 3"
@@ -152,6 +155,7 @@ def test_a_run_of_which_only_the_last_directory_was_stored_continues(set_up: Set
     assert set_up.snapshots(machine, "older/dir-logs")
 
 
+@pytest.mark.slow
 def test_a_bucket_keeps_every_directory(store: Store, tmp_path: Path) -> None:
     to = f"{store.new_bucket()}/runs"
     for expected in ("b\n", "b\nb\n"):

@@ -122,6 +122,7 @@ def test_destroying_a_machine_that_was_reported_safe_loses_nothing() -> None:
     assert [lost for _, lost in answers] == [[]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", ["a", "c"], ids=["its maker", "a holder"])
 def test_when_machines_shut_down_one_by_one_the_last_is_not_safe(last: str) -> None:
     with running() as fleet:

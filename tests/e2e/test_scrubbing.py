@@ -22,6 +22,8 @@ from tests.support.agents import GENEROUS_SECONDS, durable, holds, logged, plain
 from tests.support.blobstores import Bench, record_of, some_bytes
 from tests.support.trees import corrupt
 
+pytestmark = pytest.mark.system
+
 
 def test_a_round_is_spread_over_nine_tenths_of_its_period() -> None:
     began = 1_000_000

@@ -14,6 +14,8 @@ from node.pki.second_issuer import take_key
 from node.pki.tls import IdentityContexts
 from tests.support.agents import GENEROUS_SECONDS, running
 
+pytestmark = pytest.mark.system
+
 ALONE = "cluster: x\nsync_routing: {min_copies: 1}\nhosts: {a: {address: a, issuer: true}, b: {address: b}}"
 
 

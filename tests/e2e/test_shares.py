@@ -206,6 +206,7 @@ def test_a_guest_is_one_of_the_hosts(fleet: LocalFleet, tmp_path: Path) -> None:
     assert got(fleet, "guest", tmp_path / "whole", f"{RUN}/step-9") == {"rank0.bin": ours, "rank1.bin": b"step-9"}
 
 
+@pytest.mark.slow
 def test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts(tmp_path: Path) -> None:
     there, contents = tmp_path / "backup", {f"rank{host}.bin": os.urandom(300_000) for host in range(2)}
     with sshd_in(tmp_path / "sshd") as sshd, running(ALONE) as fleet:
@@ -223,6 +224,7 @@ def test_an_ssh_backup_has_a_whole_checkpoint_that_another_node_adopts(tmp_path:
         assert got(fleet, "x", tmp_path / "adopted", f"{RUN}/*", newest=True) == contents
 
 
+@pytest.mark.slow
 def test_a_bucket_keeps_whole_checkpoints_that_another_node_adopts(store: Store, tmp_path: Path) -> None:
     url, steps = store.new_bucket(), [[os.urandom(300_000) for _ in HOSTS] for _ in range(3)]
     with fleet_with(store, {"url": url}, ALONE) as fleet:

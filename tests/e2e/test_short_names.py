@@ -10,6 +10,8 @@ from tests.support.command_line import printed, spore
 from tests.support.error_codes import printed_code
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def fleet():

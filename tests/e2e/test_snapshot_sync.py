@@ -65,6 +65,7 @@ def end_equal(fleet: LocalFleet, records: int, node: str = "b") -> None:
     assert " fault: " not in fleet.nodes["a"].log.read_text() + fleet.nodes["b"].log.read_text()
 
 
+@pytest.mark.slow
 def test_a_new_node_gets_all_rows_although_its_peer_and_then_the_node_are_killed(tmp_path: Path) -> None:
     with pair(tmp_path, 60_000) as fleet:
         fleet.start()
@@ -90,6 +91,8 @@ def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -
         assert set(readings(fleet, "b")) == {"for recent rows"}
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 @pytest.mark.parametrize("released", "ab")
 def test_rows_are_synced_one_by_one_with_a_released_agent(tmp_path: Path, released_code: Path, released: str) -> None:
     with pair(tmp_path, 3_000) as fleet:
@@ -99,6 +102,7 @@ def test_rows_are_synced_one_by_one_with_a_released_agent(tmp_path: Path, releas
         assert readings(fleet, "b") == []
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_a_new_node_whose_disk_fills_reports_it_and_resumes_once_there_is_space(tmp_path: Path) -> None:
     with loop_disk(tmp_path, 128 << 20) as disk, pair(tmp_path / "fleet", 20_000) as fleet:

@@ -34,6 +34,8 @@ from tests.support.agents import (
 from tests.support.released import BEFORE_STREAMS, keep_released, unpacked
 from tests.support.weights import weights
 
+pytestmark = pytest.mark.system
+
 FIVE = {name: {"provider": name} for name in "abcde"}
 
 
@@ -180,6 +182,7 @@ def test_a_node_that_stops_receiving_a_kind_drops_its_speculative_data_before_th
         grow(fleet, lambda: receivers(fleet, SIZE_BYTES_MIN + 2 * MIB), file)
 
 
+@pytest.mark.slow
 def test_a_deleted_file_leaves_no_speculative_data_and_an_unwatched_one_is_never_sent(fleet: LocalFleet) -> None:
     others = [begun(fleet, path) for path in ("private/x.npz", "training/.x.npz.part", "training/x.tmp")]
     file = begun(fleet, "training/removed.npz")
@@ -241,6 +244,8 @@ def test_speculative_data_from_a_dead_origin_expires() -> None:
         nothing_is_left(fleet)
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_a_released_agent_receives_the_file_by_a_normal_transfer(tmp_path: Path) -> None:
     with running(HOSTS, only=("a", "b"), min_copies=2, linger_seconds=None) as fleet:
         keep_released(fleet, unpacked(tmp_path), "c")
@@ -254,6 +259,8 @@ def test_a_released_agent_receives_the_file_by_a_normal_transfer(tmp_path: Path)
         assert [line for line in lines(fleet, "c") if "ERROR" in line or "bulk_closed" in line] == []
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_release_0_2_gets_raw_chunks_from_the_origin_while_new_nodes_compress_and_forward(tmp_path: Path) -> None:
     hosts = {name: FIVE[name] for name in "abcd"}
     with running(hosts, only=("a", "b", "c"), min_copies=3, linger_seconds=None, bandwidth_limit="40 MB/s") as fleet:

@@ -33,6 +33,8 @@ from tests.support.final_flushes import (
 )
 from tests.support.metadata_servers import AwsService, serving
 
+pytestmark = [pytest.mark.system, pytest.mark.deadline]
+
 BUDGET_SECONDS = 6
 SPARE_SECONDS = 2.0  # allowance for a busy machine to notice that the process has exited
 FITS = 0.5  # share of (grace period * uplink), with a margin for a busy machine; chaos/test_spot_soak.py uses 0.8
@@ -84,6 +86,7 @@ def exits_safely(fleet: LocalFleet) -> None:
         assert fleet.wait_end(DEPARTING) == 0, fleet.last_lines(DEPARTING, 12)
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) -> None:
     """The grace period is a minute, and a busy machine needs several seconds to shut down."""
     back_with(fleet, SPORE_FLUSH_SECONDS="60")
@@ -111,18 +114,21 @@ def test_the_log_and_the_peers_report_exactly_the_artifacts_lost_to_a_short_grac
     assert "are nowhere else" in said
 
 
+@pytest.mark.slow
 def test_a_stalled_peer_neither_delays_the_exit_nor_loses_the_artifacts_offered_to_it(fleet: LocalFleet) -> None:
     with stopped(fleet, "c"):
         result = left_with(fleet, 3, FITS)
     assert result.lost == [], result.report
 
 
+@pytest.mark.slow
 def test_a_dead_peer_causes_no_loss(fleet: LocalFleet) -> None:
     fleet.kill("d")
     result = left_with(fleet, 4, FITS)
     assert result.lost == [], result.report
 
 
+@pytest.mark.slow
 def test_a_second_signal_exits_immediately_and_loses_nothing_accepted(fleet: LocalFleet) -> None:
     artifacts = contents(5, int(BUDGET_SECONDS * UPLINK_MBPS * 1e6))
     put_all(fleet, DEPARTING, artifacts)
@@ -142,6 +148,7 @@ def test_a_second_signal_exits_immediately_and_loses_nothing_accepted(fleet: Loc
     durable(fleet, DEPARTING, f"npz/{name}", plain(content))
 
 
+@pytest.mark.slow
 def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
     """This happens when a process group is signalled and a parent in that group also forwards the signal."""
     put_all(fleet, DEPARTING, contents(6, int(FITS * BUDGET_SECONDS * UPLINK_MBPS * 1e6)))
@@ -155,6 +162,7 @@ def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
     assert not any("stopped_now:" in line for line in said)
 
 
+@pytest.mark.slow
 def test_a_warning_signal_from_the_scheduler_makes_the_agent_flush_and_exit(fleet: LocalFleet) -> None:
     """Simulates Slurm's --signal. An environment variable gives the number of seconds that remain."""
     back_with(fleet, SPORE_NOTICE_SECONDS="12")
@@ -197,6 +205,7 @@ def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory:
         assert service.count("/latest/api/token") >= 1
 
 
+@pytest.mark.slow
 def test_an_aws_instance_that_resumes_still_has_a_running_agent(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Hibernation freezes all processes. An agent that starts afterwards reads a stale preemption notice."""
     service = AwsService()

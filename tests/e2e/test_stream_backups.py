@@ -152,6 +152,7 @@ def test_the_final_flush_marks_a_stream_that_was_just_deleted(store: Store, tmp_
         assert (tmp_path / "undeleted/state.dat").read_bytes() == b"state"
 
 
+@pytest.mark.slow
 def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_disk(
     store: Store, tmp_path: Path
 ) -> None:
@@ -191,6 +192,7 @@ def test_a_fleet_backs_up_a_stream_and_another_restores_it_from_ssh_and_from_a_d
         restores(fleet, "a", here, tmp_path / "from disk")
 
 
+@pytest.mark.slow
 def test_a_live_database_costs_few_requests_and_is_a_plain_file_too(store: Store, tmp_path: Path) -> None:
     url, commits = store.new_bucket(), 60
     with (

@@ -116,6 +116,7 @@ def test_a_database_can_be_fetched_as_it_was_before_most_rows_were_deleted() -> 
         no_faults(fleet)
 
 
+@pytest.mark.slow
 def test_a_directory_can_be_fetched_as_it_was_before_most_files_were_deleted(tmp_path: Path) -> None:
     with running(sections={"kinds": {"checkpoint": {"versions": 1}}}) as fleet:
         cases = {"snapshots": (2 * MANY_FILES + 2, MANY_FILES), "emptied": (MANY_FILES, 1), "archives": (20, 2)}

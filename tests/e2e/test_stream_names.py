@@ -5,8 +5,12 @@ import sqlite3
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import pytest
+
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.command_line import printed, spore
+
+pytestmark = pytest.mark.system
 
 NAME = "watch/project"
 

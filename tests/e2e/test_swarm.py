@@ -49,6 +49,7 @@ def test_a_push_to_two_nodes_uploads_about_one_copy_from_the_source() -> None:
         assert min(sent["b"], sent["c"]) >= 0.2 * SIZE, sent  # the receivers exchanged chunks
 
 
+@pytest.mark.slow
 def test_killing_one_receiver_halfway_does_not_affect_the_other() -> None:
     with limited("abcd") as fleet:
         content = os.urandom(SIZE)
@@ -71,6 +72,7 @@ def _fetching(fleet: LocalFleet) -> list[str]:
     return found if len(found) >= 2 else []
 
 
+@pytest.mark.slow
 def test_a_source_that_is_killed_halfway_resumes_after_its_restart() -> None:
     with limited("abc") as fleet:
         content = os.urandom(SIZE)
@@ -102,6 +104,7 @@ def test_a_broadcast_reaches_every_eligible_node_and_lists_the_others() -> None:
         }  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_broadcast_survives_receivers_that_die_mid_transfer() -> None:
     with limited("abcdef") as fleet:
         content = os.urandom(SIZE)

@@ -91,6 +91,7 @@ def test_an_unusable_role_is_refused(fleet: LocalFleet, options: list[str], hint
     assert hint in done.stderr
 
 
+@pytest.mark.release("upgrades")
 @pytest.mark.soak
 def test_an_older_issuer_and_an_older_joiner_accept_a_token_with_a_role(tmp_path: Path) -> None:
     code = released.unpacked(tmp_path / "code", commit=released.BEFORE_ROLES)

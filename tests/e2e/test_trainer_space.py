@@ -68,6 +68,7 @@ def train(fleet: LocalFleet, top: Path, steps: range) -> None:
         wait_for_snapshot(fleet, step)
 
 
+@pytest.mark.slow(cases=["3.5-False-64 MiB", "3.5-True-1 MiB"])
 @pytest.mark.parametrize(
     ("saves", "is_same_disk", "copy_max"), [(3.5, True, "1 MiB"), (3.5, False, "64 MiB"), (2.5, True, "64 MiB")]
 )
@@ -113,6 +114,7 @@ def test_unsent_saves_stay_while_there_is_room(
         fleet.until(published.exists, "a local disk with room publishes a hook's save", GENEROUS_SECONDS)
 
 
+@pytest.mark.slow(cases=["True"])
 @pytest.mark.parametrize("is_same_disk", [True, False])
 def test_a_hook_makes_no_copy_on_a_small_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_same_disk: bool
@@ -216,6 +218,7 @@ def test_a_held_file_gives_way_to_the_next_save(tmp_path: Path, monkeypatch: pyt
             logged(fleet, "a", "save_given_up", "last.ckpt")
 
 
+@pytest.mark.slow(cases=["True"])
 @pytest.mark.parametrize("is_same_disk", [True, False])
 def test_a_hook_holds_a_directory_with_symlinks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_same_disk: bool
@@ -247,6 +250,7 @@ def test_a_hook_holds_a_directory_with_symlinks(
             assert published.read_bytes() == weights
 
 
+@pytest.mark.slow(cases=["True"])
 @pytest.mark.parametrize("has_leftover", [False, True])
 def test_a_share_may_have_more_files_than_a_request_can_name(tmp_path: Path, has_leftover: bool) -> None:
     for number in range(2_600):  # also ten times as many as stay unpacked

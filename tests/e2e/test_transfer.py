@@ -96,6 +96,7 @@ def test_nodes_share_the_work_on_files_and_one_large_object_in_both_directions(w
     logged(world.fleet, "gpu-1", "@desk", "transfer_started", world.url)
 
 
+@pytest.mark.slow
 def test_other_nodes_take_over_from_a_dead_node_although_the_command_died_with_it(world: World) -> None:
     reached, released = held(world, lambda asked: asked.query.get("partNumber") in ("7", "8", "9"))
     arguments = (fill(world.folder, FILES | LARGE), world.url, "--nodes", "*", "--streams", 1, "--json")
@@ -112,6 +113,7 @@ def test_other_nodes_take_over_from_a_dead_node_although_the_command_died_with_i
     assert world.store.unfinished(world.url) == []
 
 
+@pytest.mark.slow
 def test_the_failures_of_all_nodes_are_listed_and_retried(world: World, tmp_path: Path) -> None:
     files = {f"{os.urandom(60).hex()}.bin": b"x" for _ in range(60)}  # more than fit in one record
     world.store.gate.fail(10**6, error(400, "Broken"), lambda asked: asked.method == "PUT" and ".bin" in asked.key)
@@ -145,6 +147,7 @@ def test_concurrent_jobs_all_complete(world: World) -> None:
     world.fleet.until(lambda: len(world.store.contents(world.url)) == 3, "all have arrived", GENEROUS_SECONDS)
 
 
+@pytest.mark.slow
 def test_no_file_is_skipped_when_nodes_see_different_listings(world: World) -> None:
     def change(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         """Block one node after it has listed the first directory, while the other transfers its share of both."""
@@ -177,6 +180,7 @@ def test_node_local_directories_are_transferred_completely_and_do_not_overwrite_
     }
 
 
+@pytest.mark.slow
 def test_files_of_a_shared_directory_that_only_one_node_sees_are_transferred(world: World) -> None:
     both, own = {f"{number}": b"x" for number in range(6)}, {f"late/{number}": b"y" for number in range(12)}
     fill(world.fleet.nodes["gpu-1"].folder / "workspace/stale", both | own)
@@ -279,6 +283,7 @@ def test_a_dry_run_shows_the_cost_and_the_cheaper_node(world: World) -> None:
     assert world.store.gate.uploaded_bytes(world.url) == 0
 
 
+@pytest.mark.slow(cases=["nodes1"])
 @pytest.mark.parametrize("nodes", [(), ("--nodes", "desk")])
 def test_uploads_respect_the_egress_limit_of_their_node(world: World, nodes: tuple[str, ...]) -> None:
     world.fleet.ask("desk", "limit", rate="1")
@@ -303,6 +308,8 @@ def test_ctrl_c_stops_the_job_on_all_nodes(world: World) -> None:
     assert len(world.store.contents(world.url)) <= 4
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_a_released_node_is_unaffected_and_is_reported(world: World, released_code: Path) -> None:
     with running(HOSTS, only=("desk", "gpu-1"), env=world.store.env, linger_seconds=None) as fleet:
         keep_released(fleet, released_code, "gpu-2")

@@ -149,6 +149,7 @@ def test_a_replica_that_was_truncated_on_disk_is_not_mistaken_for_an_unfinished_
         refuses(fleet, "b", "5", lambda facts: "is incomplete" in facts["why"])
 
 
+@pytest.mark.slow(cases=["optimizer*"])
 @pytest.mark.parametrize(
     ("name", "more_bytes", "age_seconds"), [("notes.txt", 0, 0), ("optimizer.bin", 0, 3600), ("optimizer.bin", 1, 0)]
 )

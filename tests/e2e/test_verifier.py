@@ -14,6 +14,8 @@ from tests.support.paths import ROOT
 from tests.support.rented import Machine, token_of
 from tests.support.trees import write
 
+pytestmark = pytest.mark.system
+
 # No events arrive, a file's stamp never changes, and no scan finds a file named `invisible`.
 BROKEN = """
 from node.host import inotify as kernel

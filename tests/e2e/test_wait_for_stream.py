@@ -9,6 +9,8 @@ import pytest
 from node.ipc.errors import CommandError
 from tests.support.agents import GENEROUS_SECONDS, running, started
 
+pytestmark = pytest.mark.system
+
 KINDS = {"kinds": {"study": {"paths": ["*.db"], "namespace": "node"}}}
 NAME = "study/a/x.db"
 

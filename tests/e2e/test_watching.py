@@ -146,6 +146,7 @@ def manifest_rows(fleet: LocalFleet, node: str, tables: tuple[str, ...] = LIVE_R
         return sum(manifest.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "saves", [40, pytest.param(scaled(1_000, least=40), id="long", marks=[pytest.mark.soak, pytest.mark.timeout(3600)])]
 )

@@ -66,6 +66,7 @@ def sent_bytes(fleet: LocalFleet) -> int:
     return sum(fleet.ask(node, "status")["sent_bytes"] for node in fleet.nodes)
 
 
+@pytest.mark.slow(cases=["3-*", "4-*"])
 @pytest.mark.parametrize(
     ("seed", "save"), list(enumerate([by_put, by_rename, in_place, as_series, in_numbered_folders, as_trainer]))
 )
@@ -83,6 +84,8 @@ def test_a_later_save_transfers_a_small_fraction_of_its_bytes(fleet: LocalFleet,
     assert costs[-1] < (0.25 if save is as_trainer else 0.1)
 
 
+@pytest.mark.slow
+@pytest.mark.release("upgrades")
 def test_released_agents_receive_and_send_weights_without_deltas(released_code: Path) -> None:
     with running({node: HOSTS[node] for node in "ab"}, only=("a",), linger_seconds=None, min_copies=1) as fleet:
         keep_released(fleet, released_code, "b")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import conftest
+from tests import conftest, tiers
 from tests.support import lengths
 from tests.support.paths import ROOT
 from tests.tools import nightly, release_check
@@ -80,6 +80,6 @@ def test_some_command_runs_every_test_whatever_its_markers(markers):
     for path in (ROOT / "tests").rglob("test_*.py"):
         configs = [config for config, files in runs if not files or path in files]
         configs = [config for config in configs if not conftest.pytest_ignore_collect(path, config)]
-        for name in re.findall(r"def (test_\w+)\(", path.read_text()):
-            item = SimpleNamespace(path=path, name=name, iter_markers=lambda: markers)
-            assert any(conftest.is_selected(item, config) for config in configs), (path, name)
+        of_file = [getattr(pytest.mark, name) for name in tiers.markers_of_file(path)]
+        item = SimpleNamespace(path=path, name="test_any", iter_markers=[*markers, *of_file].copy)
+        assert any(conftest.is_selected(item, config) for config in configs), path

@@ -68,6 +68,7 @@ def test_the_command_is_installed_and_can_be_called() -> None:
     assert callable(command.load())
 
 
+@pytest.mark.slow(cases=["protocol.py", "simulations*"])
 @pytest.mark.system
 @pytest.mark.parametrize("shadow", ["node.py", "protocol.py", "storage/__init__.py", "simulations/__init__.py"])
 def test_a_module_on_pythonpath_does_not_hide_the_agents_packages(tmp_path, shadow):

@@ -1,6 +1,7 @@
-"""The tables of tests/tiers.py name tests that exist, and leave a test of each guarantee in CI."""
+"""The markers put each test into the right tier, and leave a test of each guarantee in CI."""
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -8,26 +9,32 @@ from tests import tiers
 from tests.docs.test_guarantees import PAGE, TEST
 from tests.support.paths import ROOT
 
-
-def source_of(file: str) -> str:
-    return (ROOT / "tests" / file).read_text()
+TESTS = ROOT / "tests"
 
 
-@pytest.mark.parametrize("table", [tiers.DEADLINE_TESTS, tiers.SLOW_TESTS, *tiers.RELEASE_STEPS.values()])
-def test_every_listed_test_exists(table: tiers.Table) -> None:
-    for file, patterns in table.items():
-        functions = re.findall(r"def (test_\w+)\(", source_of(file))
-        for pattern in patterns:
-            assert any(tiers.matches(function, pattern.partition("[")[0]) for function in functions), (file, pattern)
+@pytest.mark.parametrize("directory", ["chaos", "compat", "deploy", "e2e"])
+def test_the_quick_tier_imports_no_file_of_the_system_directories(directory: str) -> None:
+    """Each of these files needs `system`, `processes` or `root` in its `pytestmark`."""
+    paths = list((TESTS / directory).rglob("test_*.py"))
+    assert paths
+    assert [path for path in paths if tiers.may_have_quick_tests(path)] == []
+
+
+def test_the_markers_name_exactly_the_steps_of_the_release_check() -> None:
+    source = "".join(path.read_text() for path in TESTS.rglob("test_*.py"))
+    assert set(re.findall(r'mark\.release\(\s*"([^"]+)"', source)) == set(tiers.RELEASE_STEPS)
 
 
 def test_a_system_test_in_a_file_that_the_system_tier_ignores_still_runs_in_ci() -> None:
-    assert tiers.tier_of("meta/test_tiers.py", "test_with_an_imported_marker", {"root"}) == "quick"
+    assert tiers.tier_of(Path(__file__), {"root"}) == "quick"
 
 
 def runs_in_ci(file: str, function: str) -> bool:
-    is_soak = re.search(rf"@pytest\.mark\.soak\n(@.*\n)*def {function}\(", source_of(file))
-    return not is_soak and not tiers.is_listed(tiers.SLOW_TESTS, file, function)
+    path = TESTS / file
+    above = path.read_text().partition(f"def {function}(")[0]
+    decorators = above.rpartition("\n\n\n")[2]
+    markers = set(re.findall(r"^@pytest\.mark\.(\w+)\b(?!\()", decorators, re.MULTILINE)) | tiers.markers_of_file(path)
+    return tiers.tier_of(path, markers) != "long"
 
 
 def test_every_guarantee_has_a_test_in_ci() -> None:
@@ -37,15 +44,15 @@ def test_every_guarantee_has_a_test_in_ci() -> None:
 
 
 @pytest.mark.parametrize(
-    ("test", "pattern", "expected"),
+    ("test", "options", "expected"),
     [
-        ("test_a[s3]", "test_a", True),
-        ("test_a[s3]", "test_a[s3]", True),
-        ("test_a[s3-1]", "test_a[s3-*]", True),
-        ("test_a[gs]", "test_a[s3]", False),
-        ("test_as", "test_a[s3]", False),
-        ("test_ab", "test_a", False),
+        ("test_a", {}, True),
+        ("test_a[s3]", {}, True),
+        ("test_a[s3]", {"cases": ["gs", "s3"]}, True),
+        ("test_a[s3-1]", {"cases": ["s3-*"]}, True),
+        ("test_a[s3-1]", {"cases": ["s3"]}, False),
+        ("test_s3", {"cases": ["*s3"]}, False),
     ],
 )
-def test_a_name_matches_all_its_cases_and_brackets_are_literal(test: str, pattern: str, expected: bool) -> None:
-    assert tiers.matches(test, pattern) == expected
+def test_a_marker_applies_to_all_cases_or_to_those_that_it_names(test: str, options: dict, expected: bool) -> None:
+    assert tiers.applies_to(pytest.mark.slow(**options).mark, test) == expected

@@ -56,6 +56,7 @@ def questions(recent: CatalogCache) -> list[Callable[[], object]]:
     return asked
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @given(groups, st.lists(st.integers(0, 18), min_size=1, max_size=60), st.lists(keys, max_size=4))
 @settings(max_examples=100, deadline=None)

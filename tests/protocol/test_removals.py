@@ -179,6 +179,7 @@ def remove_some_version(users: Clients) -> None:
         node.handle(Remove(0, versions[0].name, version=users.random.choice(versions[:3]).digest))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize(("scenario", "seed"), [("first-light", 4), ("half-upgraded", 13)])
 def test_removing_versions_breaks_no_promise_whatever_fails(

@@ -58,6 +58,7 @@ def test_of_two_nodes_each_learns_of_the_others_death() -> None:
     w.run_until(lambda: w.believes("n0001", "n0000") is DEAD, 20)
 
 
+@pytest.mark.slow
 def test_nodes_that_stall_for_five_seconds_are_never_thought_dead() -> None:
     """A tenth of them at a time, for four node-hours: Lifeguard's case."""
     w = world(50, seed=4)

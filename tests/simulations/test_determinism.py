@@ -27,6 +27,7 @@ for scenario, seeds in {SEEDS}.items():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_no_trace_depends_on_the_hash_seed() -> None:
     started = [

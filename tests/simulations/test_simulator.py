@@ -46,6 +46,7 @@ def assert_kept(report: Report) -> None:
     assert report.accepted >= 5, f"{report.reproduce} accepted next to nothing and proves nothing"
 
 
+@pytest.mark.slow(cases=["crash-8", "disk-full-4"])
 @pytest.mark.system
 @pytest.mark.parametrize(("scenario", "seeds"), [("first-light", 5), ("crash", 8), ("disk-full", 4)])
 def test_no_promise_is_broken_and_every_fault_occurs(scenario: str, seeds: int) -> None:
@@ -80,6 +81,7 @@ def test_without_faults_records_spread_in_logarithmic_hops() -> None:
 
 
 # Each id names the bug that the seed found. Changes to the code may stop a seed from reaching that bug.
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("scenario", "nodes", "seed"),

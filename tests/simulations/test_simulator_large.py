@@ -48,6 +48,7 @@ def test_every_node_of_a_converged_cluster_detects_a_failure() -> None:
     assert all("node-07" not in node.core.members.alive for node in world.verdict.living())
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(

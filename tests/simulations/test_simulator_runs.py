@@ -22,6 +22,7 @@ SEEDS = range(1, 17)
 SAVE_BYTES = 300_000
 
 
+@pytest.mark.slow
 def test_no_seed_breaks_a_rule_and_trainers_and_users_do_everything() -> None:
     reports = [run("runs", seed=seed) for seed in SEEDS]
     assert {report.reproduce: report.violations for report in reports if report.violations} == {}
@@ -77,6 +78,7 @@ def play(world: World, plans: list[Plan]) -> None:
     world.schedule.run_until(world.schedule.now_ms + 3_000)
 
 
+@pytest.mark.slow
 def test_disk_use_and_rows_are_flat_over_1000_saves_and_50_attempts() -> None:
     mistakes = [
         Plan(Start.RESUMES, 20, End.LOSES_POWER),

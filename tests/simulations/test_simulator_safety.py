@@ -34,10 +34,12 @@ def worlds() -> list[World]:
     return finished
 
 
+@pytest.mark.slow
 def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
     assert {world.seed: world.oracle.violations for world in worlds if world.oracle.violations} == {}
 
 
+@pytest.mark.slow
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
     """Streams and clean-ups need their scenarios. Real agents cover guests, and the hint that prefetches rows."""
     elsewhere = {GuestUp, ScopeChanged, PutsAhead, VolumeMeasured}  # test_simulator_sizes.py covers the last
@@ -52,28 +54,33 @@ def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> Non
     assert absent == set()
 
 
+@pytest.mark.slow
 def test_every_command_succeeds_in_some_seed(worlds: list[World]) -> None:
     """The oracle checks a promise only after a successful answer."""
     answers = {answer for world in worlds for answer in world.oracle.answers}
     assert {"get:ok", "follow:ok", "safe:ok", "adopt:ok", "drain:ok", "undrain:ok"} - answers == set()
 
 
+@pytest.mark.slow
 def test_every_fault_occurs_in_some_seed(worlds: list[World]) -> None:
     struck = {fault for world in worlds for fault in world.env.bites}
     faults = {"machine_replaced", "backed_up", "backup_lost", "hosts_file_edited", "notice_withdrawn", "synced"}
     assert faults - struck == set()
 
 
+@pytest.mark.slow
 def test_nodes_and_groups_are_destroyed_after_a_yes(worlds: list[World]) -> None:
     struck = {fault for world in worlds for fault in world.env.bites}
     assert {"node_destroyed", "group_destroyed", "safe_said_no", "root_lost"} - struck == set()
 
 
+@pytest.mark.slow
 def test_every_rule_of_deletion_deletes_something(worlds: list[World]) -> None:
     reported = {event for world in worlds for event in world.oracle.reports}
     assert {"deleted", "expired", "superseded", "copy_given_up", "made_room"} - reported == set()
 
 
+@pytest.mark.slow
 def test_a_cloned_disk_with_space_does_not_count_while_its_twin_is_full() -> None:
     world = build("safety", None, 100601)
     world.run()
@@ -126,6 +133,7 @@ def test_an_agent_that_restarts_during_a_handshake_does_not_inherit_the_connecti
     assert acceptor.core.members.peers[dialler.name].boot == dialler.disk.boots == 2
 
 
+@pytest.mark.slow
 def test_a_replication_settles_on_a_node_whose_root_was_replaced() -> None:
     assert run("safety", seed=103322).passed
 
@@ -134,6 +142,7 @@ def test_a_row_that_every_node_has_is_no_difference() -> None:
     assert run("safety", seed=103309).passed
 
 
+@pytest.mark.slow
 def test_a_checkpoint_stays_expired_when_its_writer_is_replaced() -> None:
     assert run("safety", seed=103396).passed
 
@@ -146,6 +155,7 @@ def test_one_holder_may_vanish_right_after_the_other_was_restored_from_an_image(
     assert run("safety", seed=745).passed
 
 
+@pytest.mark.slow(cases=["the origin cannot write its file"])
 @pytest.mark.parametrize(
     "seed",
     [

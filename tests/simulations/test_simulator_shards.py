@@ -13,6 +13,7 @@ pytestmark = pytest.mark.system
 SEEDS = range(1, 13)
 
 
+@pytest.mark.slow
 def test_no_seed_breaks_a_rule_and_jobs_die_resume_and_save_steps_again() -> None:
     reports = [run("shards", seed=seed) for seed in SEEDS]
     assert {report.reproduce: report.violations for report in reports if report.violations} == {}
@@ -21,6 +22,7 @@ def test_no_seed_breaks_a_rule_and_jobs_die_resume_and_save_steps_again() -> Non
     assert expected - {hit for report in reports for hit, _ in report.bites} == set()
 
 
+@pytest.mark.slow
 def test_the_best_progress_survives_jobs_that_start_from_zero(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "FROM_ZERO_CHANCE", 0.8)
     hits: set[str] = set()

@@ -36,10 +36,12 @@ def check_every_save(training: Training, outcome: Outcome) -> None:
     assert outcome.sent_bytes <= 1.01 * training.saves * training.save_bytes
 
 
+@pytest.mark.slow
 def test_a_guest_saves_105_gb_every_half_hour_for_a_day() -> None:
     check_every_save(SMALL_MODEL, OneHost(SMALL_MODEL).run())
 
 
+@pytest.mark.slow
 def test_a_member_sends_a_save_about_once_to_its_two_holders(monkeypatch: pytest.MonkeyPatch) -> None:
     """The holders share the pieces. With only four per file, both would ask the member for most of them."""
     monkeypatch.undo()
@@ -51,11 +53,13 @@ def test_a_member_sends_a_save_about_once_to_its_two_holders(monkeypatch: pytest
     assert outcome.sent_bytes <= 1.05 * training.save_bytes
 
 
+@pytest.mark.slow
 def test_history_gives_way_at_a_quota_of_three_and_a_half_saves() -> None:
     training = replace(SMALL_MODEL, saves=5, uplink=5 * GBIT, holder_saves=100, quota_bytes=367 * GB)
     check_every_save(training, OneHost(training).run())
 
 
+@pytest.mark.slow
 def test_eight_hosts_save_912_gb_until_the_holders_are_full() -> None:
     """Each holder stores half of a save. The third save also exceeds the default quota."""
     training = Training(912 * GB, 3, HALF_HOUR_MS, 5 * GBIT, 100 * GBIT, hosts=8, holders=4, holder_saves=3.5 / 2)
@@ -74,6 +78,7 @@ def test_eight_members_send_912_gb_about_once(monkeypatch: pytest.MonkeyPatch) -
     assert outcome.sent_bytes <= 1.05 * training.save_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_an_uplink_that_carries_a_third_of_the_saves_wastes_little(hosts: int) -> None:
     training = replace(SMALL_MODEL, save_bytes=hosts * 105 * GB, saves=8, interval_ms=30_000, hosts=hosts, disk_saves=6)
@@ -84,6 +89,7 @@ def test_an_uplink_that_carries_a_third_of_the_saves_wastes_little(hosts: int) -
     assert len(outcome.durable_ms) * training.save_bytes >= 0.85 * outcome.sent_bytes
 
 
+@pytest.mark.slow(cases=["3.5-*"])
 @pytest.mark.parametrize(("disk_saves", "durable"), [(3.5, [1, 3, 6]), (2.5, [6])])
 def test_a_small_disk_behind_a_slow_uplink_costs_saves_and_not_the_trainer(
     disk_saves: float, durable: list[int]

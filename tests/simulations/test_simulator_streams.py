@@ -23,6 +23,7 @@ SEEDS = (
 )
 
 
+@pytest.mark.slow
 def test_no_seed_breaks_a_rule_and_writers_move_fork_restart_and_are_deleted() -> None:
     reports = [run("streams", seed=seed) for seed in SEEDS]
     assert {report.reproduce: report.violations for report in reports if report.violations} == {}

@@ -27,6 +27,7 @@ WEIGHTS = tuple(Random(index).randbytes(MINIATURE_BYTES) for index in range(CHUN
 TRAINED = tuple(changed(chunk, 1, Random(chunk)) for chunk in WEIGHTS)
 
 
+@pytest.mark.slow(cases=["swarm-*"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("scenario", "wanted"),

@@ -46,6 +46,7 @@ def simulate(*words: str) -> Result:
 # --- the scenarios ---
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.parametrize("first", range(1, SWARM_SEEDS + 1, CHUNK))
 def test_a_swarm_of_seeds_breaks_no_promise(first: int) -> None:
@@ -60,6 +61,7 @@ def test_a_leaving_node_may_list_a_conflict_copy_under_its_new_name() -> None:
     assert run("swarm", seed=700186).violations == ()
 
 
+@pytest.mark.slow(cases=["spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"])
 @pytest.mark.system
 @pytest.mark.parametrize(
     "scenario", ["partition", "spot-storm", "nfs-fleet", "deletes", "rolling-restart", "flaky-wan"]
@@ -95,6 +97,7 @@ def test_an_nfs_fleet_has_groups_and_a_spot_storm_has_ephemeral_hosts() -> None:
     assert sum(host.ephemeral for host in hosts) == 3
 
 
+@pytest.mark.slow
 def test_sampling_a_run_does_not_change_it() -> None:
     case = Case("swarm", seed=4)
     sampled, samples = run_sampled(case)
@@ -290,6 +293,7 @@ def test_rules_are_violations_without_times_names_and_numbers() -> None:
 # --- the command line ---
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_the_text_output_lists_losses_and_remedies(tmp_path: Path) -> None:
     content = yaml.safe_load(HOSTS.read_text())
@@ -349,6 +353,7 @@ def test_a_broken_rule_is_reported_with_the_smallest_run_that_breaks_it(monkeypa
     assert result.stdout.splitlines()[-1] == "FAILED: 1 invariant violation"
 
 
+@pytest.mark.slow
 def test_the_example_fleet_survives_its_ephemeral_hosts() -> None:
     report = run_case(
         Case("rehearsal", fleet=load_fleet(HOSTS), requests=(Request("kill", "vast-*:40"), Request("kill", "run*:40")))

@@ -22,6 +22,7 @@ from tests.support.catalogs import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @given(groups)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])

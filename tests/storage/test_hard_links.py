@@ -226,6 +226,7 @@ def test_every_rotated_checkpoint_is_replicated_over_a_slow_link() -> None:
         assert [line for line in lines(fleet, "a") if " lost: " in line or "not_removed" in line] == []
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_hard_links_left_by_a_crash_are_removed_after_replication() -> None:
     with running() as fleet:

@@ -193,6 +193,7 @@ def test_replacing_a_version_loses_neither_the_old_nor_the_new_one(tmp_path: Pat
             assert old_is_kept, state.why
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_many_files_published_at_once_are_all_there(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path)

@@ -417,6 +417,7 @@ def _age(bench: Bench, stem: str, seconds: float) -> None:
         os.utime(path, (then, then))
 
 
+@pytest.mark.slow(cases=["5"])
 @pytest.mark.system
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_call_that_fails_while_bytes_arrive_loses_nothing_and_the_next_one_works(tmp_path: Path, code: int) -> None:

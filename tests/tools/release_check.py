@@ -25,8 +25,8 @@ STEP_WORKERS_MAX = 4  # more trainers than this starve their agents
 def all_steps(workers: int) -> list[Check]:
     # The seeds use the idle time. Slowing the other steps would waste CPU, because their writers never pause.
     steps = [Check("seeds", "nice -n 19 .venv/bin/python tests/tools/seeds.py")]
-    for name, table in tiers.RELEASE_STEPS.items():
-        files = " ".join(f"tests/{file}" for file in table)
+    for name in tiers.RELEASE_STEPS:
+        files = " ".join(str(path.relative_to(ROOT)) for path in tiers.files_of_step(name))
         options = f"--step {name} -n {workers} --dist worksteal --durations 10"
         steps.append(Check(name, f"{VARIABLE}={RELEASE_LENGTH} {PYTEST} {options} {files}"))
     steps.append(Check("rollout", ".venv/bin/python -m tests.fleet upgrade"))

@@ -96,6 +96,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @given(
     st.sampled_from(sorted(COMMANDS)),

@@ -35,6 +35,8 @@ from protocol.placement.backup import (
 from protocol.values import NO_DIGEST, Record, State
 from tests.support.sshd import Sshd, sshd_in
 
+pytestmark = pytest.mark.system
+
 NODES = [f"n{number}" for number in range(6)]
 DUE = 1_760_000_400
 
@@ -177,6 +179,7 @@ def test_a_file_that_does_not_match_its_record_is_not_indexed(sshd: Sshd, tmp_pa
     assert copy.notes() == IndexSummary()
 
 
+@pytest.mark.slow
 def test_sha256_is_used_if_the_host_lacks_b3sum(sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
@@ -186,6 +189,7 @@ def test_sha256_is_used_if_the_host_lacks_b3sum(sshd: Sshd, tmp_path: Path, monk
     assert "sha256sum" not in (tmp_path / "there" / FILE).read_text()
 
 
+@pytest.mark.slow
 def test_an_rsync_that_does_not_escape_remote_paths_finds_the_same_directory(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +205,7 @@ def test_an_rsync_that_does_not_escape_remote_paths_finds_the_same_directory(
     assert copy.notes().noted == {made.record.key}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["b3sum", "sha256sum"])
 def test_a_name_with_a_backslash_is_verified_too(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str
@@ -220,6 +225,7 @@ def before_every_command(copy: SshBackup, words: str, monkeypatch: pytest.Monkey
     monkeypatch.setattr(copy, "_remote", lambda command, seconds: remote(f"{words}; {command}", seconds))
 
 
+@pytest.mark.slow
 def test_warnings_of_a_login_script_do_not_break_verification(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +235,7 @@ def test_warnings_of_a_login_script_do_not_break_verification(
     assert sent(copy, item(tmp_path, "npz/a", b"right")) == Outcome(1, 5)
 
 
+@pytest.mark.slow
 def test_shasum_of_macos_suffices_and_a_host_without_a_hash_tool_is_an_error(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -242,6 +249,7 @@ def test_shasum_of_macos_suffices_and_a_host_without_a_hash_tool_is_an_error(
     assert sent(copy, made) == Outcome(1, 5)
 
 
+@pytest.mark.slow
 def test_a_file_deleted_during_the_backup_does_not_block_the_others(sshd: Sshd, tmp_path: Path) -> None:
     copy, gone = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"old")
     copy.notes()
@@ -249,6 +257,7 @@ def test_a_file_deleted_during_the_backup_does_not_block_the_others(sshd: Sshd, 
     assert sent(copy, gone, item(tmp_path, "npz/b", b"right")) == Outcome(1, 5, ["npz/a"])
 
 
+@pytest.mark.slow
 def test_a_truncated_index_line_does_not_corrupt_the_next(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path), item(tmp_path, "npz/a", b"right")
     (tmp_path / FILE).write_text(note(made.record)[:30])
@@ -271,6 +280,7 @@ def test_sparse_files_stay_sparse(sshd: Sshd, tmp_path: Path) -> None:
     assert (tmp_path / made.name).stat().st_blocks * 512 < 1 << 20
 
 
+@pytest.mark.slow
 def test_a_very_large_index_is_read_completely(sshd: Sshd, tmp_path: Path) -> None:
     copy = copier(sshd, tmp_path)
     records = [Record(f"npz/{number:05}{'x' * 200}", 5, "a", bytes(32), bytes(32), 1) for number in range(25_000)]
@@ -279,6 +289,7 @@ def test_a_very_large_index_is_read_completely(sshd: Sshd, tmp_path: Path) -> No
     assert copy.notes().noted == {record.key for record in records}
 
 
+@pytest.mark.slow
 def test_a_deletion_is_indexed_in_a_line_that_older_releases_skip(sshd: Sshd, tmp_path: Path) -> None:
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()

@@ -6,6 +6,8 @@ import random
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+import pytest
+
 from node.backup.streams.archive import Inventory, needed_by
 from node.backup.streams.layout import PARTS, REMOVED, Snapshot, part_key
 from node.objectstore.values import Info
@@ -17,6 +19,8 @@ from protocol.shares.records import HOST_NUMBERS, Share, is_shared
 from protocol.shares.saves import Save
 from protocol.streams.view import Epoch
 from protocol.values import LANE, Record
+
+pytestmark = pytest.mark.system
 
 STREAM, NOW = "watch/run7", 1_000_000
 

@@ -18,6 +18,8 @@ from protocol.values import NO_DIGEST, Record
 from tests.support.buckets import STORES
 from tests.support.net import run
 
+pytestmark = pytest.mark.system
+
 NAME = "model/best.pt"
 OLD = Record(NAME, 1 << 56, "here", *digest_of(b"old"), 3)
 ERASURE = Record(f"{erasure.ERASED}/{NAME}", OLD.hlc + 1, "here", NO_DIGEST, NO_DIGEST, 0)

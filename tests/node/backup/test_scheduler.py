@@ -17,6 +17,8 @@ from tests.node.backup.test_stream_archive import Memory
 from tests.node.backup.test_stream_copier import records_of
 from tests.support.cores import NOW, Bench, holding, member, record, store_of
 
+pytestmark = pytest.mark.system
+
 FILE = record("npz/set.npz", 1)
 
 

@@ -28,6 +28,8 @@ from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.streams.view import Epoch
 from protocol.values import Record
 
+pytestmark = pytest.mark.system
+
 STREAM, EPOCH = "watch/run7", "00000000000000be"
 FOLDER = folder_of(STREAM)
 

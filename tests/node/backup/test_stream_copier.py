@@ -4,12 +4,16 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
+
 from node.backup.streams import copier
 from node.objectstore.values import InMemory
 from protocol import events as e
 from protocol.composites import Numbers, Retirement, position_of, retirement_name
 from tests.node.backup.test_stream_archive import EPOCH, STREAM, Memory, snapshot
 from tests.support.cores import NOW, Bench
+
+pytestmark = pytest.mark.system
 
 
 def records_of(index, part):

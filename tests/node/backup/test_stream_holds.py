@@ -18,6 +18,8 @@ from protocol.streams.lease_record import LEASES, Lease, Result
 from protocol.values import NO_DIGEST, Record
 from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, Memory, epochs, pruned, snapshot, stored
 
+pytestmark = pytest.mark.system
+
 HOLD = holding.user_hold(OLD.index, "paper")
 OLD_IS_RETIRED = epochs(NEW, retirement=BY_WRITER)
 BOTH, ONLY_NEW = [0, 1, 2, 3, 4], [1, 3, 4]

@@ -15,6 +15,8 @@ from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
 from tests.node.backup.test_stream_archive import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
 
+pytestmark = pytest.mark.system
+
 REMOVAL = replace(NEW.index, name=retirement_name(STREAM, EPOCH), hlc=200, meta=())
 
 

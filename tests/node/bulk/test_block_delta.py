@@ -116,6 +116,7 @@ def test_whole_chunks_are_sent_if_the_link_is_faster_than_comparing(pair: tuple[
     assert payload == MIB
 
 
+@pytest.mark.slow
 @pytest.mark.system
 def test_comparing_stops_if_the_base_has_little_in_common(pair: tuple[Node, Node]) -> None:
     holds_older(pair[0], content_of(140 * MIB, seed=1))

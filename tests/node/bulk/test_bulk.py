@@ -35,6 +35,7 @@ from tests.support.bulk_world import (
 # --- uploads ---
 
 
+@pytest.mark.slow
 def test_two_thousand_small_artifacts_use_one_stream_and_are_stored_in_batches(world: World, a: Node, b: Node) -> None:
     wire = world.wire(a, b)
     records = [a.blobs.hold(content_of(10 << 10, seed), inline=seed % 2 == 0) for seed in range(2_000)]

@@ -246,6 +246,7 @@ class Life:
         return Fetcher(RECORD, tuple(sources), self.bench.blobstore, connections, meter, Job(), told).run()  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @given(lives, st.booleans())
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])

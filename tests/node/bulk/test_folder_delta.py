@@ -22,6 +22,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow(cases=["a file in each chunk", "a file is gone", "a file is new"])
 @pytest.mark.system
 @pytest.mark.parametrize("change", CHANGES)
 def test_files_that_only_moved_in_the_archive_are_not_sent(tmp_path: Path, change: str) -> None:

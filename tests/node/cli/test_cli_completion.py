@@ -16,6 +16,8 @@ from tests.support.agents import GENEROUS_SECONDS, tool
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

@@ -20,6 +20,8 @@ from tests.support import agents
 from tests.support.command_line import spore, until
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.system
+
 ROLE = ROOT / "deploy/ansible/roles/spore_agent"
 OWN = {"Description", "User", "ExecStart", "RequiresMountsFor"}  # specific to one installation
 # The role's sandbox, and the user and directories that the role creates.

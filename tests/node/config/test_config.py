@@ -385,6 +385,7 @@ KEYS = st.sampled_from(
 TREES = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4))
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @settings(max_examples=300, deadline=None)
 @given(st.dictionaries(st.sampled_from(["cluster", "hosts", "kinds", "sync_routing"]), TREES))

@@ -182,6 +182,7 @@ def test_frames_buffered_during_sleep_count_as_stale(tab: Tab) -> None:
     assert "Yes" not in tab.text("#verdict")
 
 
+@pytest.mark.slow
 def test_a_single_node_is_safe_once_a_bucket_has_everything(chrome: Browser) -> None:
     with s3_store() as store:
         url = store.new_bucket()

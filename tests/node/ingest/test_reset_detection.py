@@ -161,6 +161,7 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
+@pytest.mark.slow
 @pytest.mark.system
 @given(NAMES, NAMES, st.dictionaries(KEYS, VALUES, max_size=40), st.randoms(use_true_random=False))
 def test_any_remaining_sampled_row_is_found_whatever_its_names_and_values(

@@ -76,6 +76,7 @@ def test_too_many_shards_are_reported_and_not_taken_for_none(tmp_path: Path, mon
         formats.read_shards(index)
 
 
+@pytest.mark.slow
 def test_the_index_of_a_larger_job_gets_more_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shards = {f"__{rank}_0.distcp": 2 for rank in range(100_000)}
     index = write(tmp_path / ".metadata", metadata(shards))
@@ -95,6 +96,7 @@ def test_a_large_pickle_is_not_taken_for_weights_alone(tmp_path: Path, monkeypat
     assert contents.contents_of(checkpoint) is contents.Contents.UNKNOWN
 
 
+@pytest.mark.slow
 def test_a_directory_arrives_with_more_large_files_than_its_record_lists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

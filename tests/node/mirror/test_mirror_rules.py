@@ -66,6 +66,7 @@ def random_lines(random: Random, names: list[str], count: int) -> bytes:
     return "\n".join(lines).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in sampled(range(1, 21)))])
 def test_ten_thousand_random_paths_are_ignored_as_git_says(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

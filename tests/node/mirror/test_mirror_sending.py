@@ -18,6 +18,8 @@ from tests.support.command_line import spore
 from tests.support.mirrors import read, ssh_command, workspace, write
 from tests.support.sshd import sshd_in
 
+pytestmark = pytest.mark.system
+
 RUN, OTHER = "wandb/run-20260101_120000-aaa", "wandb/run-20260101_120001-bbb"
 SWEEP = "sweeps/outputs/sweep_1"
 METADATA = {f"{SWEEP}/sweep_config.yaml": b"lr: [1, 2]", f"{SWEEP}/logs/1.log": b"done"}

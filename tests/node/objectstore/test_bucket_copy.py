@@ -22,6 +22,8 @@ from storage.errors import BlobChangedError
 from tests.support.buckets import STORES, Store
 from tests.support.gates import Asked, Reply
 
+pytestmark = [pytest.mark.system, pytest.mark.slow(cases=["az", "az-*", "gs"])]
+
 PATH = "model/a b+ü.pt"
 
 

@@ -35,7 +35,10 @@ EMPTY = b"<ListBucketResult/>"
 ROLE = "arn:aws:iam::123456789012:role/a"
 NO_WAY = {"http_proxy": "http://127.0.0.1:0"}  # a metadata service must be asked directly
 # azure-identity and botocore leave their connections to the garbage collector.
-pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.system,
+]
 
 
 class Issuer:

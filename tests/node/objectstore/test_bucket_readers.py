@@ -30,6 +30,8 @@ from node.workflows.transfer_progress import progress_lines
 from tests.support.gates import Asked, Gate, Reply
 from tests.support.transfers import MIB, fill
 
+pytestmark = pytest.mark.system
+
 TEAM = ["a", "b", "c", "d"]
 
 

@@ -27,6 +27,8 @@ from node.objectstore.values import (
 from tests.support.buckets import STORES, Store
 from tests.support.gates import Asked, Reply, error
 
+pytestmark = [pytest.mark.system, pytest.mark.slow(cases=["az"])]
+
 LARGE = random.Random(1).randbytes(2 * PART_BYTES + 12_345)
 OTHER = LARGE[:-1] + b"?"
 NAMES = ["a b", "a+b", "a%20b", "a&b=c?d#e", "grüße/日本語.txt", "<a>'\"", "~*()!", "a;b,c:@$"]
@@ -131,6 +133,7 @@ def test_an_upload_resumes_from_the_parts_in_the_store(store: Store, url: str, b
     assert store.unfinished(url) == []
 
 
+@pytest.mark.slow(cases=["gs"])
 def test_an_upload_is_found_where_encryption_hides_the_md5s(store: Store, bucket: Bucket) -> None:
     def encrypted(asked: Asked, answer: Callable[[], Reply]) -> Reply:
         reply = answer()
@@ -146,6 +149,7 @@ def test_an_upload_is_found_where_encryption_hides_the_md5s(store: Store, bucket
     assert (same.missing_parts(), other.missing_parts()) == ([1], [1, 2])
 
 
+@pytest.mark.slow(cases=["gs"])
 def test_parts_of_another_version_are_not_reused_and_are_cleaned_up(store: Store, url: str, bucket: Bucket) -> None:
     old = MultipartUpload(bucket, "a", InMemory(LARGE), "v1")
     old.begin()

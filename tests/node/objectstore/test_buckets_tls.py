@@ -12,12 +12,15 @@ from tests.support.buckets import CLOSED, s3_store
 from tests.support.tls import new_certificate, relay, serving
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> Path:
     return new_certificate(tmp_path)
 
 
+@pytest.mark.slow
 def test_transfers_work_over_tls_and_a_proxy_and_only_with_trusted_servers(tmp_path: Path, certificate: Path) -> None:
     def tunnel(client: socket.socket) -> None:
         head = b""

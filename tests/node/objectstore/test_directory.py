@@ -17,6 +17,8 @@ from storage.portable.walk import files_below
 from tests.e2e.test_mounts import mounted, sshd  # noqa: F401 - a fixture
 from tests.support.trees import write
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def root(tmp_path):

@@ -43,6 +43,8 @@ from tests.support.gates import Asked, Gate, Reply, error
 from tests.support.s3_servers import SERVERS, real_store
 from tests.support.transfers import Command, contents_of, fill
 
+pytestmark = pytest.mark.system
+
 LARGE = random.Random(1).randbytes(2 * PART_BYTES + 12_345)
 ALL = Features(conditions=True, metadata=True, copies=True, upload_listing=True)
 FEATURES = {
@@ -174,6 +176,7 @@ def check_uploads_of_the_release(store: Store, url: str, folder: Path) -> None:
         assert bucket.unfinished("released/") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
 def test_a_real_server_keeps_the_contract(name: str, tmp_path: Path) -> None:
     with real_store(name, tmp_path / "server") as (store, _):
@@ -188,6 +191,7 @@ def test_a_real_server_keeps_the_contract(name: str, tmp_path: Path) -> None:
             assert bucket.stat("a") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", imitations.WRITABLE)
 def test_an_imitated_store_keeps_the_contract(name: str, store: Store, tmp_path: Path) -> None:
     url, store.gate.rule = store.new_bucket(), imitations.WRITABLE[name]
@@ -201,6 +205,7 @@ def test_an_imitated_store_keeps_the_contract(name: str, store: Store, tmp_path:
         BucketCopy(bucket).probe()
 
 
+@pytest.mark.slow
 def test_a_store_that_allows_few_parts_gets_larger_ones(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

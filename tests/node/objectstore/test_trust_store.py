@@ -6,6 +6,8 @@ import pytest
 
 from node.host import trust_store
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("system_files", [trust_store.SYSTEM_FILES, ()])
 def test_there_are_authorities_without_default_paths(monkeypatch: pytest.MonkeyPatch, system_files: tuple[str]) -> None:

@@ -1,5 +1,7 @@
 """`spore transfer --limit` applies to downloads."""
 
+import pytest
+
 from node.bulk.throttle import Throttle
 from node.mirror.endpoint.access import login_access
 from node.objectstore.locations import read_location
@@ -7,6 +9,8 @@ from node.transfer.jobs import State, TransferJob
 from node.transfer.local import prepared, run
 from tests.support.buckets import s3_store
 from tests.support.transfers import Command, contents_of, fill
+
+pytestmark = pytest.mark.system
 
 
 def test_all_streams_of_a_download_share_the_limit(tmp_path, monkeypatch):

@@ -31,6 +31,8 @@ from tests.support.loop_disks import small_disk
 from tests.support.mirrors import state_of
 from tests.support.transfers import MIB, Command, contents_of, fill, some_files
 
+pytestmark = pytest.mark.system
+
 FILES = some_files(40)
 LARGE = some_files(0, large=25)
 
@@ -64,6 +66,7 @@ def test_a_directory_round_trips_and_nothing_is_copied_twice(store: Store, url: 
     assert {asked.method for asked in store.gate.seen if asked.key.count("/")} == {"HEAD"}
 
 
+@pytest.mark.slow
 def test_a_directory_round_trips_through_azure(tmp_path: Path) -> None:
     with azure_store() as store:
         url, source = store.new_bucket(), fill(tmp_path / "source", FILES | LARGE)
@@ -72,6 +75,7 @@ def test_a_directory_round_trips_through_azure(tmp_path: Path) -> None:
         assert store.contents(url) == contents_of(tmp_path / "copy") == FILES | LARGE
 
 
+@pytest.mark.slow
 def test_a_change_that_keeps_size_and_mtime_is_sent(store: Store, url: str, tmp_path: Path) -> None:
     fill(tmp_path, FILES | LARGE)
     moved(store, tmp_path, url)

@@ -24,6 +24,8 @@ from tests.support.transports import (
     _written,
 )
 
+pytestmark = pytest.mark.system
+
 # --- aria2 ---
 
 

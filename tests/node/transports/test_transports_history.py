@@ -10,6 +10,8 @@ from storage.blobstore.partials import ChunkedPartial
 from tests.support.bulk_world import World
 from tests.support.transports import CONTENT, Fetcher
 
+pytestmark = pytest.mark.system
+
 
 def test_a_download_that_is_cancelled_after_its_last_chunk_has_arrived(
     world: World, monkeypatch: pytest.MonkeyPatch

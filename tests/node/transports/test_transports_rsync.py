@@ -32,6 +32,8 @@ from tests.support.transports import (
     lender,
 )
 
+pytestmark = pytest.mark.system
+
 
 def test_rsync_downloads_from_an_ssh_only_node_and_cleans_up(only_ssh: tuple[Fetcher, Record]) -> None:
     fetcher, record = only_ssh
@@ -193,6 +195,7 @@ def test_the_next_transport_resumes_after_the_source_dies(
     assert fetcher.has(record, CONTENT)
 
 
+@pytest.mark.slow
 def test_cancelling_a_fetch_kills_its_programs_at_once(world: World, sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "held").write_bytes(CONTENT)
     command = lender(tmp_path / "loan", tmp_path / "held", CONTENT, rate=MIB // 128)  # it would take 19 minutes

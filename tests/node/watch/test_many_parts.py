@@ -65,6 +65,7 @@ def test_ten_times_as_many_files_as_parts_are_stored(watched: Watched, tmp_path:
     assert files_of(tmp_path / "restored") == files_of(watched.top)
 
 
+@pytest.mark.slow
 def test_a_directory_that_gains_one_file_per_snapshot_stays_below_the_limit(watched: Watched, tmp_path: Path) -> None:
     stored_bytes = 0
     for number in range(5 * LIMIT):

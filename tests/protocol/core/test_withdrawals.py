@@ -56,6 +56,7 @@ def test_an_old_holding_of_ours_that_returns_later_is_corrected() -> None:
 # --- in a fleet ---
 
 
+@pytest.mark.slow
 def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(withdrawals, "HEARD_MS", 20_000)
     world = build_case(Case("convergence", seed=3, nodes=4, operations=1))
@@ -70,6 +71,7 @@ def test_the_number_of_rows_does_not_grow_with_the_number_of_saves(monkeypatch: 
     assert max(rows) <= (3 + 10 + 2) * len(world.nodes)
 
 
+@pytest.mark.slow(cases=["half-upgraded", "nfs-fleet", "swarm"])
 @pytest.mark.system
 @pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes", "half-upgraded"])
 def test_no_retracted_holding_returns_even_if_retractions_are_deleted_at_once(
