@@ -9,48 +9,19 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-import threading
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 
 import pytest
 
 from node.ingest.pages import Outcome
 from node.ingest.sqlite.source import DatabaseSource
-from tests.support.lengths import scaled
+from tests.support.components.database_races import LENGTHS, disturbances, disturbed
 from tests.support.live_files import Replicator
 from tests.support.random_writer import MODES, WrittenDatabase
 from tests.support.snapshots import Watched
 
 pytestmark = [pytest.mark.system, pytest.mark.release("kills")]
-
-SNAPSHOTS = scaled(2000)
-LENGTHS = pytest.mark.parametrize(
-    "snapshots",
-    [5, pytest.param(SNAPSHOTS, marks=[pytest.mark.soak, pytest.mark.timeout(7_200)])],
-    ids=["short", "long"],
-)
-
-
-def disturbed(function, database, kill_chance):
-    def call(*arguments, **options):
-        chance = random.random()
-        if chance < kill_chance and threading.current_thread() is threading.main_thread():
-            database.kill_writer()
-            database.restart_writer()
-        elif chance < 0.02:
-            time.sleep(random.choice((0.001, 0.005, 0.03)) * random.random())
-        return function(*arguments, **options)
-
-    return call
-
-
-@contextmanager
-def disturbances(database, snapshots):
-    with pytest.MonkeyPatch.context() as patch:
-        for name in ("open", "pread", "fstat", "lstat"):
-            patch.setattr(os, name, disturbed(getattr(os, name), database, max(0.0002, 0.01 / snapshots)))
-        yield
 
 
 @LENGTHS

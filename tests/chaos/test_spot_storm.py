@@ -9,7 +9,7 @@ from simulations import Request
 from simulations.checks.further_failures import Copies
 from simulations.checks.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
-from tests.simulations.test_what_if import fleet_of, what_if
+from tests.support.core.what_ifs import fleet_of, what_if
 from tests.support.lengths import sampled, scaled
 
 pytestmark = pytest.mark.system

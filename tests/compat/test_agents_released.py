@@ -29,6 +29,7 @@ from tests.support.agents import (
     written,
 )
 from tests.support.checkpoints import COMPLETE
+from tests.support.clusters.versions import runs
 from tests.support.folders import write_folder
 from tests.support.paths import ROOT
 from tests.support.released import (
@@ -56,13 +57,6 @@ def half_upgraded(code: Path, **routing: float) -> Iterator[LocalFleet]:
         started(fleet, *RELEASED)
         assert {node: runs(fleet, node) for node in FOUR} == {"a": code, "b": code, "c": ROOT, "d": ROOT}
         yield fleet
-
-
-def runs(fleet: LocalFleet, node: str) -> Path:
-    """Return the directory from which an agent loaded its packages."""
-    process = fleet.nodes[node].process
-    assert process is not None
-    return Path(os.readlink(f"/proc/{process.pid}/cwd"))
 
 
 @pytest.mark.slow(cases=["77f4cbb", "4df170a", "679cbc4"])

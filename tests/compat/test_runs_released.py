@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from tests.compat.test_agents_released import runs
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.clusters.versions import runs
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.processes, pytest.mark.release("upgrades")]

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from node.restore import restore
-from tests.compat.test_agents_released import runs
-from tests.e2e import test_live_streams as live
-from tests.e2e import test_many_files as many
 from tests.support import released
 from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.clusters import live_databases as live
+from tests.support.clusters import many_files as many
+from tests.support.clusters.versions import runs
 from tests.support.folders import write_folder
 from tests.support.live_files import dump_of, program
 from tests.support.paths import ROOT

@@ -6,11 +6,8 @@ import re
 
 import pytest
 
-from tests.docs.pages import read
+from tests.support.guarantees import PAGE, TEST
 from tests.support.paths import ROOT
-
-PAGE = read("internals/tested-guarantees.md")
-TEST = re.compile(r"`([\w/]+\.py)::(test_\w+)`")
 
 
 @pytest.mark.parametrize(("file", "name"), sorted(set(TEST.findall(PAGE))))

@@ -6,7 +6,6 @@ import json
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -16,13 +15,11 @@ from typing import Any
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.demo.local_fleet import LocalFleet, Node, free_ports
-from node.pki.certificates import issue
-from node.pki.identity import CA_KEY, Identity, begin_join, install_identity
+from node.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, running, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.guest_tokens import add_guest_with_old_certificate
 from tests.support.folders import write_folder
-from tests.support.guests import scope_of
 from tests.support.paths import ROOT
 from tests.support.rented import Machine, token_of
 from tests.support.stub_trainer import PROJECT
@@ -102,17 +99,6 @@ def alerting(folder: Path) -> Iterator[Cluster]:
                 process.kill()
                 process.wait()
             shutil.rmtree(cluster.folder, ignore_errors=True)
-
-
-def add_guest_with_old_certificate(fleet: LocalFleet, name: str) -> None:
-    folder, now = fleet.folder / name, time.time()
-    issuer = Identity.load(fleet.nodes["a"].folder, now=now)
-    key, request = (issuer.folder / CA_KEY).read_bytes(), begin_join(folder, name)
-    scope = scope_of(write=["watch/*"])
-    certificate = issue(key, issuer.authority_pem, request, name, ephemeral=True, now=now - 6.5 * 86_400, scope=scope)
-    install_identity(folder, issuer.ca_pem, certificate, node=name, pin=issuer.ca_pin, now=now)
-    shutil.copy(fleet.nodes["a"].folder / HOSTS_FILE_NAME, folder)
-    fleet.nodes[name] = Node(name, folder, 0)
 
 
 def first_sender_tests_retries_and_sends_once(cluster: Cluster) -> None:

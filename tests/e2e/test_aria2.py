@@ -17,8 +17,8 @@ import spore
 from node.demo.local_fleet import LocalFleet
 from node.transports.failover import IN_PROGRESS
 from node.transports.selection import ARIA2_BYTES_MIN
-from tests.e2e.test_broken_transports import rot, written_below
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, running, tool, written
+from tests.support.clusters.payloads import rot, written_below
 from tests.support.loop_disks import loop_disk
 from tests.support.paths import ROOT
 

@@ -6,7 +6,6 @@ no replicas.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import subprocess
@@ -32,13 +31,12 @@ from tests.support.agents import (
     tool,
     written,
 )
+from tests.support.clusters.payloads import MIB, rot, written_below
 from tests.support.loop_disks import loop_disk
 from tests.support.paths import ROOT
 from tests.support.sshd import Sshd, sshd_in
-from tests.support.trees import corrupt
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
-MIB = 1 << 20
 DISK_BYTES = 128 * MIB
 
 
@@ -159,20 +157,6 @@ def test_corrupt_bytes_are_rejected_from_every_transport(world: World) -> None:
     world.delivered_by("models/fourth.pth", content)
 
 
-def rot(root: Path, content: bytes) -> list[Path]:
-    """Flip a byte in every file with this content without changing its timestamps, as a failing disk does."""
-    found = [path for path in root.rglob("*") if path.is_file() and _is_like(path, content)]
-    found = [path for path in found if path.parent.name != "links"]  # a hard link: a second flip would undo the first
-    for path in found:
-        corrupt(path, MIB + 7)
-    return found
-
-
-def _is_like(path: Path, content: bytes) -> bool:
-    with path.open("rb") as file:
-        return path.stat().st_size == len(content) and file.read(2000)[1000:] == content[1000:2000]
-
-
 @pytest.mark.slow
 def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resumes_later(world: World) -> None:
     fleet, content = world.fleet, os.urandom(12 * MIB)
@@ -193,14 +177,6 @@ def under_way(world: World, path: str) -> None:
     """Wait until rsync has transferred part of the file to b."""
     workshop = world.disk / ".spore/transports/b"
     world.fleet.until(lambda: written_below(workshop) > MIB, f"rsync is transferring {path}", GENEROUS_SECONDS)
-
-
-def written_below(workshop: Path) -> int:
-    total = 0
-    for path in workshop.rglob("*"):
-        with contextlib.suppress(OSError):
-            total += path.lstat().st_size if path.is_file() else 0
-    return total
 
 
 @pytest.mark.slow

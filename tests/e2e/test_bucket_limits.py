@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.e2e.test_buckets import ALONE, LONG, bucket_of, fleet_with
 from tests.support import imitations
 from tests.support.agents import GENEROUS_SECONDS, logged, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.backups import ALONE, LONG, bucket_of, fleet_with
 from tests.support.gates import Asked, Reply, error
 
 pytestmark = pytest.mark.processes

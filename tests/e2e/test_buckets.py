@@ -8,7 +8,7 @@ import sqlite3
 import tarfile
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, closing
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
@@ -20,40 +20,16 @@ from node.demo.local_fleet import LocalFleet, free_ports
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, logged, running, signalled, written
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.support.checkpoints import safetensors
+from tests.support.clusters.backups import ALONE, LONG, MIB, arrived, bucket_of, fleet_with, readable
 from tests.support.folders import read_folder, write_folder
 from tests.support.gates import SECRET, Asked, Reply, error
 
 pytestmark = pytest.mark.processes
-MIB = 1 << 20
-ALONE = {"a": {}}
-LONG = str(GENEROUS_SECONDS)
-
-
-def fleet_with(
-    store: Store, entry: dict[str, Any], hosts: Any = HOSTS, **more: Any
-) -> AbstractContextManager[LocalFleet]:
-    return running(hosts, env=store.env, allowed_external_storage=[{"schedule": "live", **entry}], **more)
-
-
-def bucket_of(fleet: LocalFleet, node: str) -> dict[str, Any]:
-    return dict(fleet.ask(node, "status")["external"][0])
 
 
 def all_can_upload(fleet: LocalFleet, count: int) -> None:
     names = [name for name, node in fleet.nodes.items() if node.running]
     fleet.until(lambda: all(bucket_of(fleet, n)["uploaders"] == count for n in names), "all know", GENEROUS_SECONDS)
-
-
-def arrived(fleet: LocalFleet, store: Store, url: str, *contents: bytes) -> dict[str, bytes]:
-    def found() -> dict[str, bytes]:
-        there = store.contents(url)
-        return there if {*contents} <= {*there.values()} else {}
-
-    return dict(fleet.until(found, "the bucket has them", GENEROUS_SECONDS))
-
-
-def readable(store: Store, url: str) -> dict[str, bytes]:
-    return {key: content for key, content in store.contents(url).items() if not key.startswith(".spore/")}
 
 
 def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_all(store: Store) -> None:

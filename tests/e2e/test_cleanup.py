@@ -12,10 +12,10 @@ import pytest
 from node.cli.cmd import rm
 from node.ipc.errors import CommandError
 from protocol.retention.cleanup import Request
-from tests.e2e.test_run_history import step_in
-from tests.e2e.test_shares import job, saves
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.attempts import step_in
+from tests.support.clusters.shares import job, saves
 from tests.support.rented import Machine
 from tests.support.trees import write
 

@@ -2,47 +2,22 @@
 
 from __future__ import annotations
 
-import http.client
 import os
 import random
-import re
 import sqlite3
-import ssl
 from pathlib import Path
 
 import pytest
 
 from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
+from tests.support.clusters.payloads import sent_payload, staged_bytes
 
 pytestmark = pytest.mark.processes
 MIB = 1 << 20
 TWO = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 THREE = {**TWO, "c": {"provider": "three"}}
 SLOW_MBPS = 4  # leaves eight seconds to interrupt a transfer after its first third
-
-
-def sent_payload(fleet: LocalFleet, node: str) -> int:
-    """Return the payload bytes that an agent has sent since it started, according to its metrics."""
-    identity = fleet.nodes[node].folder / "identity"
-    context = ssl.create_default_context(cafile=str(identity / "ca.pem"))
-    context.check_hostname = False
-    context.load_cert_chain(identity / "node.pem", identity / "node.key")
-    connection = http.client.HTTPSConnection("127.0.0.1", fleet.nodes[node].port, context=context, timeout=30)
-    try:
-        connection.request("GET", "/metrics")
-        text = connection.getresponse().read().decode()
-    finally:
-        connection.close()
-    found = re.search(r"^spore_sent_payload_bytes ([0-9.e+]+)$", text, re.MULTILINE)
-    assert found
-    return int(float(found[1]))
-
-
-def staged_bytes(fleet: LocalFleet, node: str) -> int:
-    """Return the bytes received into staging. Staging files are preallocated, so their sizes do not show progress."""
-    moving = fleet.ask(node, "status")["transfers"]
-    return sum(transfer["bytes_done"] for transfer in moving if transfer["direction"] != "out")
 
 
 def half_way(fleet: LocalFleet, node: str, size: int) -> int:

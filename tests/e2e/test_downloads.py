@@ -15,10 +15,10 @@ from blake3 import blake3
 import spore
 from node.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
-from tests.e2e.test_live_streams import CREATE, FILL
-from tests.e2e.test_many_files import knows
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.blobstores import some_bytes
+from tests.support.clusters.live_databases import CREATE, FILL
+from tests.support.clusters.many_files import knows
 from tests.support.folders import read_folder, write_folder
 from tests.support.live_files import dump_of, program
 from tests.support.paths import ROOT

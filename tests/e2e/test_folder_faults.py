@@ -9,9 +9,9 @@ import pytest
 
 from protocol.effects import Publication
 from storage.files import FileLayer
-from tests.e2e import test_mounts
 from tests.support.agents import tool
 from tests.support.blobstores import Bench, some_bytes
+from tests.support.clusters import shared_roots
 from tests.support.folders import CHECKPOINT, PATH, bring, read_folder, write_folder
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.sshd import sshd_in
@@ -33,7 +33,7 @@ def disk(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, mounted: bool
     tool("sshfs")
     with (
         sshd_in(tmp_path_factory.mktemp("sshd")) as sshd,
-        test_mounts.mounted(sshd, tmp_path_factory.mktemp("far"), tmp_path / "mount") as at,
+        shared_roots.mounted(sshd, tmp_path_factory.mktemp("far"), tmp_path / "mount") as at,
     ):
         yield at
 

@@ -20,10 +20,10 @@ import pytest
 from node.demo.local_fleet import LocalFleet, free_ports
 from node.restore.following import Follower
 from node.restore.workflow import Restored
-from tests.e2e.test_guests import guest_token
-from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.guest_tokens import guest_token
+from tests.support.clusters.jobs import below, saves
 from tests.support.layouts import LAYOUTS
 from tests.support.rented import ROOT, SPORE, TRAINER_PYTHON, Machine
 from tests.support.trees import files_of, write

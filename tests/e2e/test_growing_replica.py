@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.e2e.test_live_streams import CREATE, FILL, PATH, PLAY, no_faults
 from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.clusters.live_databases import CREATE, FILL, PATH, PLAY, no_faults
 from tests.support.live_files import program
 
 pytestmark = pytest.mark.processes

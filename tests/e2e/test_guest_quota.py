@@ -8,8 +8,8 @@ import os
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from tests.e2e.test_guests import PAIR, guest_token, join
 from tests.support.agents import durable, holders, running
+from tests.support.clusters.guest_tokens import PAIR, guest_token, join
 
 pytestmark = pytest.mark.processes
 SIZE = 6 << 20

@@ -15,10 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from node.demo.local_fleet import LocalFleet, Node
+from node.demo.local_fleet import LocalFleet
 from tests.support.agents import (
     GENEROUS_SECONDS,
-    HOSTS,
     durable,
     holders,
     holds,
@@ -28,24 +27,10 @@ from tests.support.agents import (
     spore,
     written,
 )
+from tests.support.clusters.guest_tokens import PAIR, guest_token, join
 from tests.support.guests import selected
 
 pytestmark = pytest.mark.processes
-PAIR = {name: HOSTS[name] for name in "ab"}
-
-
-def guest_token(fleet: LocalFleet, *scope: str) -> str:
-    """Create a token as soon as the issuer knows that every member enforces scopes."""
-    arguments = ("token", "--guest", "--uses", "2", *scope)
-    made = fleet.until(lambda: fleet.spore("a", *arguments, check=False).stdout, "a makes a guest token")
-    return str(made).strip()
-
-
-def join(fleet: LocalFleet, token: str, name: str) -> None:
-    fleet.nodes[name] = Node(name, fleet.folder / name, 0)
-    joined = spore("join", token, fleet.nodes[name].folder, "--node", name)
-    assert not joined.returncode, joined.stderr
-    fleet.start(name)
 
 
 def play(path: Path, games: int) -> None:

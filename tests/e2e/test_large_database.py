@@ -3,8 +3,8 @@
 import pytest
 
 from node.live.capture import PART_BYTES
-from tests.e2e.test_live_streams import CREATE, FILL, NAME, PATH, fetched, no_faults
 from tests.support.agents import GENEROUS_SECONDS, running, started
+from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, fetched, no_faults
 from tests.support.live_files import dump_of, program
 
 pytestmark = [pytest.mark.processes, pytest.mark.soak]

@@ -15,8 +15,8 @@ from node.demo.local_fleet import LocalFleet
 from node.ingest import ingestor
 from protocol.values import LINK_MARK, NO_DIGEST
 from storage.blobstore.ingest import Accepted
-from tests.e2e.test_mounts import sent_bytes
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, holds, lines, running, written
+from tests.support.clusters.shared_roots import sent_bytes
 from tests.support.ingestors import Node
 
 pytestmark = pytest.mark.system

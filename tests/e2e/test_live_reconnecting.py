@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from tests.e2e.test_live_streams import CREATE, FILL, PLAY, acknowledged
-from tests.node.live.test_scan_lock import COUNT, rows_in_main_file
 from tests.support.agents import GENEROUS_SECONDS, running
+from tests.support.clusters.live_databases import CREATE, FILL, PLAY, acknowledged
+from tests.support.components.database_races import COUNT, rows_in_main_file
 from tests.support.live_files import Program, program
 
 pytestmark = pytest.mark.processes

@@ -7,7 +7,7 @@ import os
 import sqlite3
 import subprocess
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -26,34 +26,21 @@ from tests.support.agents import (
     stopped,
 )
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.live_databases import (
+    CREATE,
+    FILL,
+    KINDS,
+    NAME,
+    PATH,
+    PLAY,
+    acknowledged,
+    fetched,
+    no_faults,
+    shows,
+)
 from tests.support.live_files import dump_of, program
 
 pytestmark = pytest.mark.processes
-PATH, NAME = "games/live.db", "game/a/games/live.db"
-CREATE = "PRAGMA journal_mode=WAL; CREATE TABLE games(id INTEGER PRIMARY KEY, moves)"
-PLAY = "INSERT INTO games(moves) VALUES (randomblob(2000))"
-FILL = "WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n WHERE k < 600) "
-FILL += "INSERT INTO games(moves) SELECT randomblob(2000) FROM n; PRAGMA wal_checkpoint"
-KINDS = {"kinds": {"game": {"rows": "games.id"}, "run": {"paths": ["runs/**"]}}}
-
-
-def fetched(fleet: LocalFleet, node: str, name: str, *options: str) -> Path:
-    fleet.spore(node, "get", name, "-o", str(fleet.folder / "fetched"), *options)
-    return fleet.folder / "fetched"
-
-
-def acknowledged(fleet: LocalFleet, name: str = NAME) -> None:
-    assert fleet.ask("a", "wait", name=name, copies=2, timeout_seconds=GENEROUS_SECONDS)["durable"]
-
-
-def shows(fleet: LocalFleet, node: str, path: str, dump: str, journal_mode: str = "delete") -> None:
-    def is_current() -> bool:
-        replica = fleet.nodes[node].root / path
-        with suppress(FileNotFoundError, sqlite3.OperationalError):  # it does not exist yet
-            return replica.exists() and dump_of(replica, journal_mode) == dump
-        return False
-
-    fleet.until(is_current, f"{node} has the current rows in {path}", GENEROUS_SECONDS)
 
 
 def keeps_apart(fleet: LocalFleet, dump: str) -> None:
@@ -69,11 +56,6 @@ def keeps_apart(fleet: LocalFleet, dump: str) -> None:
         return False
 
     fleet.until(is_kept, "the rows from before the reset are kept", GENEROUS_SECONDS)
-
-
-def no_faults(fleet: LocalFleet) -> None:
-    words = ("Traceback", "snapshot_failed", "not_published", "not_accepted")
-    assert not [line for node in fleet.nodes for line in lines(fleet, node) if any(word in line for word in words)]
 
 
 def test_a_database_is_usable_on_other_nodes_as_it_grows_is_recreated_and_loses_its_machine() -> None:

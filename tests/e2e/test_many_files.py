@@ -13,22 +13,18 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from blake3 import blake3
 
 import spore
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
-from storage.portable.scan import MANY_FILES
 from storage.portable.sources import Archive
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, lines, running, started
+from tests.support.clusters.many_files import FILES, NAME, PATH, archive_of, hash_of, knows, saved
 from tests.support.folders import read_folder, write_folder
 from tests.support.guests import enrol, scope_of
 from tests.support.lengths import scaled
 
 pytestmark = pytest.mark.processes
-PATH = "checkpoints/set"  # watched, so a replica that the scanner did not recognize would be ingested
-NAME = f"checkpoint/{PATH}"
-FILES = {f"{k % 7}/{k}.txt": b"%d " % k * 30 for k in range(MANY_FILES)}
 
 
 def put(fleet: LocalFleet, node: str, source: Path) -> dict:
@@ -36,24 +32,8 @@ def put(fleet: LocalFleet, node: str, source: Path) -> dict:
     return json.loads(fleet.spore(node, "put", str(source), *options).stdout)
 
 
-def saved(fleet: LocalFleet, node: str, source: Path, wait: int = 2) -> str:
-    """Put a directory without starting a process, and return the version's digest."""
-    where = fleet.nodes[node].folder
-    return spore.put(source, kind="checkpoint", name=PATH, wait=wait, timeout=GENEROUS_SECONDS, directory=where).digest
-
-
 def versions(fleet: LocalFleet, node: str, name: str = NAME) -> list[str]:
     return [row["digest"] for row in fleet.ask(node, "versions", name=name)]
-
-
-def knows(fleet: LocalFleet, node: str, digest: str, name: str = NAME) -> None:
-    """Wait until a node has the records and the holdings of the newest version."""
-
-    def is_known() -> bool:
-        facts = fleet.where(node, name)
-        return bool(facts and facts["digest"] == digest and facts["durable"])
-
-    fleet.until(is_known, f"{node} knows the newest version", GENEROUS_SECONDS)
 
 
 def wait_for_trash(fleet: LocalFleet, node: str) -> None:
@@ -71,15 +51,6 @@ def shows(fleet: LocalFleet, nodes: str, source: Path, path: str = PATH) -> None
             return not subprocess.run(command, capture_output=True, check=False).returncode
 
         fleet.until(is_same, f"{node} has the plain directory", GENEROUS_SECONDS)
-
-
-def archive_of(fleet: LocalFleet, node: str, name: str, *options: str) -> str:
-    done = subprocess.run(fleet.command(node, "get", name, "-o", "-", *options), capture_output=True, check=True)
-    return blake3(done.stdout).hexdigest()
-
-
-def hash_of(source: Path) -> str:
-    return blake3(b"".join(Archive(source).blocks())).hexdigest()
 
 
 def no_faults(fleet: LocalFleet) -> None:

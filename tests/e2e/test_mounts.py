@@ -7,10 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-import re
-import shutil
 import sqlite3
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, contextmanager, suppress
@@ -25,37 +22,15 @@ from node.ipc.errors import CommandError
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, started, written
+from tests.support.clusters.shared_roots import mounted, sent_bytes, sshd
 from tests.support.live_files import dump_of, program
-from tests.support.sshd import Sshd, sshd_in
+from tests.support.sshd import Sshd
+
+__all__ = ["sshd"]  # fixtures
 
 pytestmark = pytest.mark.processes
 GROUP = ("b", "c", "d")  # b uses the directory directly, and c and d each mount it
 MIB = 1 << 20
-SFTP_SERVER = "/usr/lib/openssh/sftp-server"
-
-
-@pytest.fixture(scope="module")
-def sshd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sshd]:
-    if not shutil.which("sshfs") or not Path(SFTP_SERVER).exists() or not os.access("/dev/fuse", os.R_OK | os.W_OK):
-        pytest.skip("sshfs is not installed, or may not mount")
-    with sshd_in(tmp_path_factory.mktemp("sshd")) as made:
-        yield made
-
-
-@contextmanager
-def mounted(sshd: Sshd, folder: Path, at: Path) -> Iterator[Path]:
-    at.mkdir()
-    known = at.with_suffix(".known")
-    known.write_text(f"[127.0.0.1]:{sshd.port} {sshd.host_key}\n")
-    options = f"port={sshd.port},IdentityFile={sshd.key},UserKnownHostsFile={known},sftp_server={SFTP_SERVER}"
-    command = ["sshfs", f"127.0.0.1:{folder}", str(at), "-o", options]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    if done.returncode:
-        pytest.skip(f"sshfs may not mount here: {done.stderr.strip()[:200]}")
-    try:
-        yield at
-    finally:
-        subprocess.run(["umount", "-l", str(at)], check=False, timeout=60)
 
 
 @contextmanager
@@ -70,19 +45,6 @@ def group(sshd: Sshd, tmp_path: Path, listed: bool, **origin: Any) -> Iterator[t
         groups = {"nfs_sharing_groups": [list(GROUP)]} if listed else {}
         with running(hosts, min_copies=1, **groups) as fleet:
             yield fleet, folder
-
-
-def sent_bytes(fleet: LocalFleet, node: str) -> int:
-    """Return the payload bytes that a node has sent since it started, according to its metrics."""
-    folder = fleet.nodes[node].folder / "identity"
-    cert, key, ca = (str(folder / name) for name in ("node.pem", "node.key", "ca.pem"))
-    url = f"https://127.0.0.1:{fleet.nodes[node].port}/metrics"
-    done = subprocess.run(
-        ["curl", "-sk", "--cert", cert, "--key", key, "--cacert", ca, url], capture_output=True, check=True, timeout=60
-    )
-    found = re.search(rb"^spore_sent_payload_bytes(?:_total)? ([0-9.e+]+)$", done.stdout, re.MULTILINE)
-    assert found, done.stdout[-500:]
-    return int(float(found[1]))
 
 
 @pytest.mark.slow

@@ -17,11 +17,11 @@ from node.backup.streams.layout import CONTROL, CONTROLS
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client
 from storage.portable.scan import MANY_FILES
-from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, shows
-from tests.e2e.test_run_hosts import below, saves
-from tests.e2e.test_stream_backups import keys_of
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.backups import keys_of
+from tests.support.clusters.jobs import below, saves
+from tests.support.clusters.live_databases import CREATE, FILL, KINDS, NAME, PATH, shows
 from tests.support.folders import write_folder
 from tests.support.layouts import LAYOUTS
 from tests.support.live_files import dump_of, program

@@ -16,10 +16,10 @@ from blake3 import blake3
 
 from node.reader.catalog import CATALOG
 from tests.docs.pages import DOCS
-from tests.e2e.test_old_roots import new_cluster
-from tests.e2e.test_run_hosts import below, saves
 from tests.support.agents import GENEROUS_SECONDS, durable, running, written
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.jobs import below, saves
+from tests.support.clusters.old_roots import new_cluster
 from tests.support.command_line import spore, until
 from tests.support.desks import Mac
 from tests.support.layouts import LAYOUTS

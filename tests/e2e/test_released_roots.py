@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from tests.e2e.test_old_roots import copied, new_cluster, restored_step, train
 from tests.support.agents import GENEROUS_SECONDS
+from tests.support.clusters.old_roots import copied, new_cluster, restored_step, train
 from tests.support.command_line import spore
 from tests.support.released import BEFORE_CATALOG, keep_released, unpacked
 from tests.support.rented import Machine, token_of

@@ -12,14 +12,13 @@ import pytest
 
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet
-from tests.e2e.test_buckets import arrived, fleet_with
-from tests.e2e.test_run_bucket_history import Run
-from tests.e2e.test_run_history import TRAINER, step_in
-from tests.e2e.test_shares import job, saves
-from tests.e2e.test_stream_backups import keys_of
 from tests.support import released, wrong_rules
 from tests.support.agents import GENEROUS_SECONDS, copies_below, durable, running, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.attempts import TRAINER, step_in
+from tests.support.clusters.backups import arrived, fleet_with, keys_of
+from tests.support.clusters.bucket_runs import Run
+from tests.support.clusters.shares import job, saves
 from tests.support.guests import enrol, scope_of
 from tests.support.rented import Machine
 from tests.support.sshd import sshd_in

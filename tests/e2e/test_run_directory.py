@@ -6,8 +6,8 @@ import tempfile
 
 import pytest
 
-from tests.e2e.test_mounts import mounted, sshd  # noqa: F401 - a fixture
-from tests.e2e.test_trainer_space import MIB, tmpfs
+from tests.support.clusters.shared_roots import mounted, sshd  # noqa: F401 - a fixture
+from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.rented import ROOT, Machine
 from tests.support.trees import safetensors, write
 

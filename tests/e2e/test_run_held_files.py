@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from node.ipc.client import Client
-from tests.e2e.test_trainer_space import MIB, tmpfs
 from tests.support.agents import running
+from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.rented import Machine, token_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]

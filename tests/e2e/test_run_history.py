@@ -7,36 +7,19 @@ import re
 import shlex
 import signal
 import sys
-import zipfile
 from unittest.mock import ANY
 
 import pytest
 
 from node.ipc.client import Client
 from tests.support.agents import running
+from tests.support.clusters.attempts import TRAINER, step_in
 from tests.support.error_codes import printed_code
 from tests.support.rented import KEEPERS, Machine, token_of
 from tests.support.set_ups import set_ups
 
 pytestmark = pytest.mark.system
 
-# Overwrites one file, like nanoGPT, and waits until each save is durable. It resumes only if the file `resume` exists.
-TRAINER = """
-import os, sys, time, zipfile
-from node.ipc.client import Client
-from pathlib import Path
-folder, name = Path(sys.argv[1]), sys.argv[2]
-saves, size = map(int, (folder.parent / "plan").read_text().split())
-step = int(zipfile.ZipFile(folder / "ckpt.pt").read("step")) if (folder.parent / "resume").exists() else 0
-print("begins at", step, flush=True)
-for step in range(step + 1, step + saves + 1):
-    with zipfile.ZipFile(folder / "ckpt.pt", "w") as file:
-        file.writestr("step", str(step))
-        file.writestr("weights", os.urandom(size))
-    with Client(Path(os.environ["SPORE_DIR"])) as client:
-        assert client.ask("snapshot", name=name, timeout_seconds=120)["durable"]
-sys.exit(3)
-"""
 SAVES_SETTINGS = """
 import os, sys, zipfile
 from node.ipc.client import Client
@@ -83,10 +66,6 @@ def known_everywhere(set_up, machine, name):
         )
 
     machine.until(is_known, "the members list the same snapshots")
-
-
-def step_in(folder):
-    return int(zipfile.ZipFile(folder / "ckpt.pt").read("step"))
 
 
 @set_ups(ci="fleet")

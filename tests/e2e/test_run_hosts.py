@@ -25,6 +25,7 @@ from storage.portable.shares import PARTIAL
 from storage.snapshots.entries import RESTORING
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.checkpoints import saved
+from tests.support.clusters.jobs import below, saves, start
 from tests.support.folders import read_folder, write_folder
 from tests.support.layouts import LAYOUTS, Files
 from tests.support.rented import ROOT, SPORE, Machine
@@ -41,23 +42,6 @@ def hosts(set_up: SetUp, tmp_path: Path) -> Iterator[list[Machine]]:
         yield [first, second]
 
 
-def start(machine: Machine, host: int, name: str, script: str, *options: object) -> Machine:
-    """Start a script in the run's directory, as Slurm would start a host's only task."""
-    machine.env |= {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_NODEID": str(host)}
-    command = ["sh", "-c", f"cd $0; {script}", machine.outputs]
-    return machine.start(name, command, "--host-rank", host, "--again", *options)
-
-
-def saves(hosts: Sequence[Machine], name: str, shares: Sequence[Files], code: int = 0) -> None:
-    """Run a job in which each host writes some files and exits."""
-    for host, (machine, files) in enumerate(zip(hosts, shares, strict=True)):
-        shutil.rmtree(machine.disk / "next", ignore_errors=True)
-        (machine.disk / "next").mkdir()
-        write_folder(machine.disk / "next", files)
-        start(machine, host, name, f'echo "from $SPORE_RESUME_FROM."; cp -r ../../next/. .; exit {code}')
-    assert [machine.wait() for machine in hosts] == [code] * 2, [machine.said() for machine in hosts]
-
-
 def resumes_on_empty_disks(hosts: Sequence[Machine], name: str) -> list[Files]:
     for machine in hosts:
         shutil.rmtree(machine.outputs)
@@ -69,10 +53,6 @@ def files_of(machine: Machine) -> Files:
     found = (path for path in machine.outputs.rglob("*") if path.is_file())
     named = {str(path.relative_to(machine.outputs)): path for path in found}
     return {name: path.read_bytes() for name, path in named.items() if path.name != ".spore-partial"}
-
-
-def below(folder: str, files: Files) -> Files:
-    return {f"{folder}/{name}": content for name, content in files.items()}
 
 
 def test_each_host_gets_what_its_ranks_load_of_the_newest_whole_step(set_up: SetUp, hosts: list[Machine]) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import sys
-import time
-from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
 from node.ipc.client import Client
+from tests.support.clusters.attempts import kill
 from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups
 from tests.support.trees import safetensors, write
@@ -18,18 +17,6 @@ from tests.support.trees import safetensors, write
 pytestmark = pytest.mark.system
 
 LOAD = "import sys; print('loaded', open(sys.argv[1], 'rb').read()[-4:].decode(), flush=True)"
-
-
-def kill(machine: Machine) -> None:
-    """End all processes at once, as a power failure does."""
-    for process in machine.freeze():
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-    machine.wait()
-    if not machine.to:
-        machine.agent.wait()
-        (machine.data / "agent.sock").unlink()
-    time.sleep(0.02)  # file times are coarse
 
 
 def is_watched(machine: Machine) -> bool:

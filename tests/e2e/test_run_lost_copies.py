@@ -7,9 +7,9 @@ from contextlib import suppress
 import pytest
 
 from node.ipc.client import Client
-from tests.e2e.test_run_hosts import start
 from tests.support.agents import GENEROUS_SECONDS, running
 from tests.support.buckets import served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.jobs import start
 from tests.support.layouts import LAYOUTS
 from tests.support.rented import Machine, token_of
 from tests.support.trees import safetensors, write

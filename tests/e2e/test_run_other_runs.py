@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.watch.private_directory import private_directory
-from tests.e2e.test_run_local_files import kill
+from tests.support.clusters.attempts import kill
 from tests.support.rented import Machine
 from tests.support.set_ups import SetUp, set_ups
 from tests.support.trees import safetensors, write

@@ -23,16 +23,15 @@ from protocol.errors import Code
 from storage.archive.layout import Layout, Listing
 from storage.blobstore.mappings import CLOCK_REALTIME_COARSE
 from storage.portable.headers import Entry
-from tests.e2e.test_buckets import ALONE, fleet_with
-from tests.e2e.test_stream_backups import has_part
 from tests.support.agents import GENEROUS_SECONDS, copies_below, running, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.backups import ALONE, fleet_with, has_part
+from tests.support.clusters.shares import HOLDERS, HOSTS, job, saves
 from tests.support.guests import enrol, scope_of
 from tests.support.sshd import sshd_in
 from tests.support.trees import write
 
 pytestmark = pytest.mark.system
-HOSTS, HOLDERS = ("a", "b"), ("c", "d")
 RUN = "checkpoint/checkpoints/run"
 
 
@@ -40,10 +39,6 @@ RUN = "checkpoint/checkpoints/run"
 def fleet() -> Iterator[LocalFleet]:
     with running({node: {} for node in (*HOSTS, *HOLDERS)}, min_copies=1) as cluster:
         yield cluster
-
-
-def job(host: int, attempt: str = "first") -> dict[str, Any]:
-    return {"id": attempt, "host": host, "hosts": 2, "ranks": [host], "world": 2, "nodes": list(HOSTS)}
 
 
 def share(
@@ -55,18 +50,6 @@ def share(
     terms["name"] = f"{RUN}/{folder.name}"
     row: dict[str, Any] = fleet.ask(node or HOSTS[host], "share", **terms | more)
     return row
-
-
-def saves(fleet: LocalFleet, node: str, prefix: str, *expected: tuple[str, bool]) -> list[dict[str, Any]]:
-    """Wait until a node lists these names, each durable or incomplete."""
-
-    def listed() -> list[dict[str, Any]]:
-        rows = fleet.ask(node, "saves", name=f"{prefix}/")
-        found = [(row["name"].removeprefix(f"{prefix}/"), row["durable"]) for row in rows if row["hosts"]]
-        return rows if found == list(expected) and all(row["durable"] == row["whole"] for row in rows) else []
-
-    rows: list[dict[str, Any]] = fleet.until(listed, f"{node} lists {expected}", GENEROUS_SECONDS)
-    return rows
 
 
 def got(fleet: LocalFleet, node: str, target: Path, name: str, **more: Any) -> dict[str, bytes]:

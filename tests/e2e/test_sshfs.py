@@ -10,7 +10,7 @@ import pytest
 from node.ingest.sqlite.openers import opened_here
 from storage.blobstore.leases import OpenState, writer_of
 from storage.files import FileLayer
-from tests.e2e.test_mounts import mounted, sshd
+from tests.support.clusters.shared_roots import mounted, sshd
 from tests.support.sshd import Sshd
 
 __all__ = ["sshd"]  # a fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
@@ -10,7 +9,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,13 +18,12 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
 from node.restore import restore
 from node.workflows.adopt import adopt_stream
-from protocol.chunks import digest_of
 from protocol.errors import Code
 from spore.ranges import Reader
-from tests.e2e.test_buckets import ALONE, LONG, MIB, fleet_with, readable
-from tests.e2e.test_live_streams import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.agents import GENEROUS_SECONDS, copies_below, lines, running, signalled, started
 from tests.support.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
+from tests.support.clusters.backups import ALONE, LONG, MIB, adopted, fleet_with, has_key, has_part, keys_of, readable
+from tests.support.clusters.live_databases import CREATE, FILL, KINDS, NAME, PATH, PLAY, fetched
 from tests.support.gates import Asked, Reply, error
 from tests.support.live_files import dump_of, program
 from tests.support.sshd import sshd_in
@@ -56,26 +53,10 @@ def restores(fleet: LocalFleet, node: str, original: Path, target: Path) -> None
     assert contents(target) == contents(original)
 
 
-def keys_of(store: Store, url: str) -> list[str]:
-    return [each["Key"] for each in store.sdk.list_objects_v2(Bucket=url.split("/")[2]).get("Contents", ())]
-
-
-def has_key(store: Store, url: str, ending: str) -> bool:
-    return any(key.endswith(ending) for key in keys_of(store, url))
-
-
 def is_marked(store: Store, url: str) -> bool:
     """Whether the bucket has snapshots, and a removal marker for each."""
     keys = keys_of(store, url)
     return {f"{key}.removed" in keys for key in keys if key.endswith(".gz")} == {True}
-
-
-def has_part(store: Store, url: str, content: bytes) -> bool:
-    return has_key(store, url, f"/parts/{digest_of(content)[0].hex()}")
-
-
-def adopted(fleet: LocalFleet, node: str, source: object) -> list[dict[str, Any]]:
-    return list(json.loads(fleet.spore(node, "adopt", str(source), "--json").stdout))
 
 
 def test_a_run_moves_between_lone_nodes_through_a_bucket(store: Store, tmp_path: Path) -> None:

@@ -11,9 +11,9 @@ import pytest
 import spore
 from node.demo.local_fleet import LocalFleet
 from storage.portable.scan import MANY_FILES
-from tests.e2e.test_live_streams import CREATE, FILL, NAME, PATH, PLAY, acknowledged, fetched, no_faults
-from tests.e2e.test_many_files import archive_of, hash_of
 from tests.support.agents import GENEROUS_SECONDS, lines, logged, running, started
+from tests.support.clusters.live_databases import CREATE, FILL, NAME, PATH, PLAY, acknowledged, fetched, no_faults
+from tests.support.clusters.many_files import archive_of, hash_of
 from tests.support.folders import write_folder
 from tests.support.live_files import dump_of, program
 

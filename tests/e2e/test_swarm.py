@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from tests.e2e.test_data import sent_payload, staged_bytes
 from tests.support.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
+from tests.support.clusters.payloads import sent_payload, staged_bytes
 
 pytestmark = pytest.mark.processes
 MIB = 1 << 20

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,23 +15,13 @@ from node.demo.local_fleet import LocalFleet
 from protocol.maintenance.headroom import needed_bytes
 from spore.hooks import Run, shares
 from spore.hooks.gathering import files_in
-from tests.e2e.test_watching import restored, snapshot
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, lines, logged, running, started
+from tests.support.clusters.watches import restored, snapshot
+from tests.support.disks.memory_disks import MIB, tmpfs
 from tests.support.trees import contents, save_checkpoint, write
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
-MIB = 1 << 20
 SAVE = 16 * MIB
-
-
-@contextmanager
-def tmpfs(folder: Path, size_bytes: int) -> Iterator[Path]:
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "none", folder], check=True)
-    try:
-        yield folder
-    finally:
-        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @contextmanager

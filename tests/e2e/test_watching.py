@@ -17,33 +17,17 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet
 from node.ipc.errors import CommandError
-from node.restore import Restored, restore
+from node.restore import restore
 from protocol.errors import Code
 from protocol.replication.withdrawals import HEARD_MS
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, logged, running, started
+from tests.support.clusters.watches import restored, snapshot
 from tests.support.lengths import scaled
 from tests.support.trees import contents, save_checkpoint, write
 
 pytestmark = pytest.mark.system
 LARGE = 5 << 20
 LIVE_ROWS = ("records", "holdings WHERE present", "places", "chunks")
-
-
-def snapshot(fleet: LocalFleet, node: str, name: str = "run") -> dict[str, Any]:
-    taken: dict[str, Any] = fleet.ask(node, "snapshot", name=name, timeout_seconds=GENEROUS_SECONDS)
-    assert taken["durable"], taken
-    return taken
-
-
-def restored(fleet: LocalFleet, node: str, target: Path, newest: dict[str, Any], **options: Any) -> Restored:
-    """Restore once the node has heard of a snapshot and of its copies."""
-
-    def is_known() -> bool:
-        rows = fleet.ask(node, "snapshots", name=newest["name"]) if fleet.ask(node, "watches") else []
-        return any(row["snapshot"] == newest["snapshot"] and row["available"] for row in rows)
-
-    fleet.until(is_known, f"{node} knows the snapshot", GENEROUS_SECONDS)
-    return restore(fleet.nodes[node].folder, newest["name"], target, **options)
 
 
 def stored_bytes(fleet: LocalFleet, node: str) -> int:

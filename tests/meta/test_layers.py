@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.source_files import PACKAGES, place, sources, tree
 
-PACKAGES = ("protocol", "storage", "simulations", "node")
 FUNCTION_LINES_MAX = 70  # fits on one screen
 
 # The project packages that each package may import. Only the CLI imports the simulator, for `spore simulate`.
@@ -134,26 +134,10 @@ ALLOWED_IMPORTS: dict[str, str] = {
 
 
 @cache
-def sources(package: str = "") -> list[Path]:
-    folders = [package] if package else list(PACKAGES)
-    return sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))
-
-
-@cache
-def tree(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(), str(path))
-
-
-@cache
 def nodes(top: ast.AST) -> list[ast.AST]:
     if isinstance(top, ast.Module):
         return [node for part in top.body for node in nodes(part)]
     return list(ast.walk(top))
-
-
-@cache
-def place(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
 
 
 @cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 
-from tests.meta.test_layers import place, sources, tree
+from tests.support.source_files import place, sources, tree
 
 REMOVING_CALLS = (
     "unlink",

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
-from tests.docs.test_guarantees import PAGE, TEST
+from tests.support.guarantees import PAGE, TEST
 from tests.support.paths import ROOT
 
 TESTS = ROOT / "tests"

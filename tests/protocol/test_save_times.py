@@ -15,7 +15,7 @@ from protocol.clock import COUNTER_BITS, saved_stamp
 from protocol.replication.save_times import save_order
 from protocol.values import SAVED_NS, Record
 from storage.archive.tree import read_tree
-from tests.protocol.core.test_series import KINDS, swept
+from tests.support.core.series import KINDS, swept
 from tests.support.cores import NOW, Bench, fleet, record
 from tests.support.folders import write_folder
 

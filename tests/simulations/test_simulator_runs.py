@@ -10,16 +10,13 @@ from protocol.names import is_composite
 from protocol.retention.watch_retention import KEEP_LAST
 from simulations import run
 from simulations.checks.runs import EXTRA_MAX
-from simulations.workloads.fleets import generate_fleet
-from simulations.workloads.options import Options
 from simulations.workloads.programs import run_program
 from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.workloads.run_directories import Layout
-from simulations.world import World
+from tests.support.core.scripted_runs import SAVE_BYTES, play, scripted
 
 pytestmark = pytest.mark.system
 SEEDS = range(1, 17)
-SAVE_BYTES = 300_000
 
 
 @pytest.mark.slow
@@ -56,26 +53,6 @@ def test_the_start_of_an_abandoned_attempt_stays_for_a_user_who_undoes_the_rollb
     report = run("runs-bucket", seed=1014603227286)
     assert report.violations == ()
     assert dict(report.bites)["run_rolled_back"] >= 2
-
-
-def scripted() -> World:
-    """Return a cluster of three members without faults, in which only the attempts of `play` run."""
-    options = Options(3, busy_ms=3_600_000, operations=0, attempts=1_000, settled=True)
-    world = World(options, generate_fleet(Random(1), 3), 1)
-    world.runs.plans, world.runs.keep_last = [], 0
-    world.runs.layout = Layout(True, 1, SAVE_BYTES)
-    world.start()
-    world.runs.schedule()
-    return world
-
-
-def play(world: World, plans: list[Plan]) -> None:
-    """Run these attempts, and give the nodes time to delete what they have retired."""
-    world.runs.plans = list(plans)
-    while world.runs.plans or world.runs.attempts[-1].is_running():
-        assert world.schedule.now_ms < world.options.busy_ms
-        world.schedule.run_until(world.schedule.now_ms + 500)
-    world.schedule.run_until(world.schedule.now_ms + 3_000)
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from simulations.scenarios import build_case
 from simulations.workloads import jobs
 from simulations.workloads.run_attempts import End, Plan, Start
 from simulations.world import World
-from tests.simulations.test_simulator_runs import play, scripted
+from tests.support.core.scripted_runs import play, scripted
 
 pytestmark = pytest.mark.system
 SHARES = [pytest.param(0, id="everything"), pytest.param(0.5, id="random", marks=pytest.mark.soak)]

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -17,26 +16,16 @@ from node.cli.app import spore
 from node.cli.cmd import simulate as rehearsing
 from node.config import load_fleet
 from protocol.errors import Code
-from protocol.fleet import Bandwidth, Fleet, Host, Routing
+from protocol.fleet import Bandwidth
 from simulations import SCENARIOS, Case, Report, Request, run, run_case, run_sampled
 from simulations.remedies import remedies
 from simulations.scenarios import build_case
 from simulations.shrink import rules, shrink
+from tests.support.core.what_ifs import fleet_of, what_if
 from tests.support.paths import ROOT
 
 HOSTS = ROOT / "distributed_hosts.yaml"
 SWARM_SEEDS, CHUNK = 30, 5  # `make nightly` runs more
-
-
-def fleet_of(*names: str, **routing: Any) -> Fleet:
-    """Persistent hosts, each in its own domain, which connect within seconds."""
-    hosts = {name: Host(name, f"10.0.0.{index}:7946", domain=f"domain-{index}") for index, name in enumerate(names, 1)}
-    sooner: dict[str, Any] = {"auto_sync_interval_seconds": 10.0, "gossip_interval_seconds": 5.0}
-    return Fleet("rehearsed", Routing(**sooner | routing), hosts=hosts)
-
-
-def what_if(fleet: Fleet, *requests: Request, **more: Any) -> Case:
-    return Case("rehearsal", fleet=fleet, hosts="fleet.yaml", requests=requests, operations=4, **more)
 
 
 def simulate(*words: str) -> Result:

@@ -25,17 +25,11 @@ from storage.errors import (
 )
 from storage.files import FileLayer
 from tests.support.blobstores import TIB, Bench, failing_once, hashed, record_of, some_bytes
+from tests.support.disks.plain_files import PlainFiles
 from tests.support.recording import FailingFiles
 
 BIG = some_bytes(2 * CHUNK_BYTES + 3)
 PATH = "games/1.db"
-
-
-class PlainFiles(FileLayer):
-    """A file system without reflinks, so that tests behave the same on every machine."""
-
-    def reflink(self, source_fd: int, target_fd: int) -> None:
-        raise OSError(errno.EOPNOTSUPP, "no reflink here")
 
 
 class CloningFiles(FileLayer):

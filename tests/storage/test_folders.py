@@ -21,8 +21,8 @@ from storage.blobstore.disk_space import DiskUsage
 from storage.blobstore.locations import Places
 from storage.errors import FileChangingError
 from storage.files import FileLayer
-from tests.storage.test_acceptance import PlainFiles
 from tests.support.blobstores import Bench
+from tests.support.disks.plain_files import PlainFiles
 from tests.support.folders import CHECKPOINT, NAME, PATH, bring, inodes, read_folder, record_of, write_folder
 
 

@@ -17,11 +17,9 @@ from protocol.effects import Entry, Referenced
 from protocol.names import check_path, held_facts, held_path, is_held
 from protocol.values import Record
 from storage.blobstore.file_io import Hashed, hash_file
-from storage.blobstore.ingest import Accepted
 from storage.errors import FileChangingError
 from storage.files import FileLayer
 from storage.wal.entries import decode_entry, encode_entry
-from tests.storage.test_acceptance import PlainFiles
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -37,32 +35,13 @@ from tests.support.agents import (
 from tests.support.blobstores import Bench, record_of, some_bytes
 from tests.support.cores import Bench as CoreBench
 from tests.support.cores import digest, only, place, private
+from tests.support.disks.hard_links import LARGE, PATH, Setup
+from tests.support.disks.plain_files import PlainFiles
 from tests.support.recording import FailingFiles
 
-PATH = "checkpoints/step-1/optimizer.pt"
-LARGE = some_bytes(5 * CHUNK_BYTES + 1)
 NEWER = some_bytes(5 * CHUNK_BYTES + 1, seed=2)
 NAME = "checkpoint/checkpoints/step-5"
 KNOWN = "checkpoints/step-5"
-
-
-class Setup:
-    """A checkpoint that is ingested but not replicated."""
-
-    def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
-        self.bench = Bench(folder, files or PlainFiles(), copy_max_bytes=CHUNK_BYTES)
-        self.file = self.bench.write(PATH, LARGE)
-        self.digest = record_of(LARGE).digest
-        self.accept()
-
-    def accept(self) -> Accepted:
-        accepted = self.bench.blobstore.accept_file(PATH)
-        assert isinstance(accepted.source, Referenced)
-        assert accepted.place is not None
-        for known in (accepted.place, accepted.source.place):
-            self.bench.manifest.places[known.path] = known
-        self.source = accepted.source
-        return accepted
 
 
 def test_the_path_of_a_hard_link_identifies_its_node_and_is_unambiguous() -> None:

@@ -10,9 +10,9 @@ from protocol.messages import NO_SPACE
 from storage.blobstore import disk_space
 from storage.blobstore.quotas import QuotaLayer, hides_free_space
 from storage.files import FileLayer
-from tests.storage.test_outside import CONTENT, OtherFileSystem, Volume
-from tests.storage.test_trash import SIZE, dropped, listed
 from tests.support.blobstores import Bench, some_bytes
+from tests.support.disks.trash import SIZE, dropped, listed
+from tests.support.disks.volumes import CONTENT, OtherFileSystem, Volume
 
 
 def exceed_quota(*_: object) -> None:

@@ -23,11 +23,9 @@ from storage.blobstore.staging import NOTHING_MISSING, QUIET_SECONDS, STALE_SECO
 from storage.errors import NotReservedError, StorageFailedError, WrongBytesError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, Manifest, chunks_of, hashed, record_of, some_bytes
+from tests.support.disks.staging import BIG
 from tests.support.error_codes import raises_code
 from tests.support.recording import FailingFiles
-
-BIG = some_bytes(5 * CHUNK_BYTES + 7)
-
 
 ZEROS = bytes(20 * CHUNK_BYTES)
 

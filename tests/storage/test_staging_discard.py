@@ -3,7 +3,8 @@
 from pathlib import Path
 
 from protocol.values import OfferItem
-from tests.storage.test_staging import BIG, Bench, record_of
+from tests.support.blobstores import Bench, record_of
+from tests.support.disks.staging import BIG
 
 
 def test_discarded_pieces_leave_staging(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from protocol.collector import margins
-from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK, OfferItem, Place, Record, State
+from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK, OfferItem, Record, State
 from storage.blobstore import trash as trash_module
 from storage.blobstore.blobs import whole
 from storage.blobstore.disk_space import DiskLimits, DiskUsage
@@ -18,9 +18,8 @@ from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Dropped, TrashReaso
 from storage.errors import NoSpaceError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, record_of, some_bytes
+from tests.support.disks.trash import KIB, SIZE, dropped, listed, stored
 
-KIB = 1 << 10
-SIZE = 200 * KIB
 HOUR_NS = 3600 * SECOND_NS
 
 
@@ -33,25 +32,6 @@ def small_disk(folder: Path, other_kib: int = 0, total_kib: int = 4_000, **more:
         return DiskUsage(used, total_kib * KIB - used)
 
     return Bench(folder, usage=usage, **more)
-
-
-def stored(bench: Bench, name: str, content: bytes, **more: Any) -> tuple[Record, Place]:
-    record = bench.arrive(content, record_of(content, f"model/{name}", **more))
-    [(_, place)] = bench.publish(record, name).done
-    bench.blobstore.unreserve(1)
-    return record, place
-
-
-def dropped(bench: Bench, name: str, content: bytes, reason: TrashReason = TrashReason.DELETED, **more: Any) -> Record:
-    record, place = stored(bench, name, content, **more)
-    del bench.manifest.places[place.path]
-    assert bench.blobstore.unlink([place], [Dropped(record, reason)]) == ()
-    assert not (bench.root / name).exists()
-    return record
-
-
-def listed(bench: Bench) -> list[Record]:
-    return [each.record for each in bench.blobstore.trash.page()[0]]
 
 
 def trashed(bench: Bench, record: Record) -> bytes | None:

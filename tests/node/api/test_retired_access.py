@@ -13,7 +13,7 @@ from node.ipc.errors import ApiError
 from protocol.collector.snapshots import Retired
 from protocol.errors import Code
 from storage.blobstore.blobs import InlineBlob
-from tests.node.backup.test_stream_archive import NEW, OLD
+from tests.support.components.stream_backups import NEW, OLD
 
 OWNER, OTHER = 1000, 1001
 

@@ -8,7 +8,7 @@ import pytest
 from node.api import stream_rows
 from protocol.retention import cleanup
 from protocol.streams import order
-from tests.protocol.core.test_headroom import Trainer
+from tests.support.core.trainers import Trainer
 
 
 def test_a_snapshot_that_appears_during_a_listing_is_left_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,7 @@ from protocol import events as e
 from protocol.fleet import ExternalStorage
 from protocol.placement.backup import DONE, FAILED
 from protocol.values import Holding
-from tests.node.backup.test_stream_archive import Memory
-from tests.node.backup.test_stream_copier import records_of
+from tests.support.components.stream_backups import Memory, records_of
 from tests.support.cores import NOW, Bench, holding, member, record, store_of
 
 pytestmark = pytest.mark.system

@@ -1,7 +1,6 @@
 """Tests the upload of a stream's snapshots, with a real core and a target in memory."""
 
 import asyncio
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,14 +9,10 @@ from node.backup.streams import copier
 from node.objectstore.values import InMemory
 from protocol import events as e
 from protocol.composites import Numbers, Retirement, position_of, retirement_name
-from tests.node.backup.test_stream_archive import EPOCH, STREAM, Memory, snapshot
+from tests.support.components.stream_backups import EPOCH, STREAM, Memory, records_of
 from tests.support.cores import NOW, Bench
 
 pytestmark = pytest.mark.system
-
-
-def records_of(index, part):
-    return [replace(each, hlc=(NOW << 16) + each.hlc, origin="alpha") for each in snapshot(index, part).records]
 
 
 def test_a_snapshot_that_is_retired_during_its_upload_is_stored_without_that_retirement(monkeypatch):

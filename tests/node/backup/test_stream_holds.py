@@ -16,7 +16,17 @@ from protocol.retention.backup_controls import result_documents
 from protocol.streams import holding
 from protocol.streams.lease_record import LEASES, Lease, Result
 from protocol.values import NO_DIGEST, Record
-from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, Memory, epochs, pruned, snapshot, stored
+from tests.support.components.stream_backups import (
+    BY_WRITER,
+    FOLDER,
+    NEW,
+    OLD,
+    Memory,
+    epochs,
+    pruned,
+    snapshot,
+    stored,
+)
 
 pytestmark = pytest.mark.system
 

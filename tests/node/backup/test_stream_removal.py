@@ -13,7 +13,7 @@ from node.backup.streams.copier import StreamCopier
 from node.backup.streams.live import BucketStreams, Tracked
 from protocol.composites import Retirement, retirement_name
 from protocol.placement.backup import Step
-from tests.node.backup.test_stream_archive import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
+from tests.support.components.stream_backups import EPOCH, FOLDER, NEW, STREAM, Memory, epochs, stored
 
 pytestmark = pytest.mark.system
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 from collections import Counter
 from collections.abc import Iterator
@@ -13,10 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.bulk import block_delta as server_side
-from node.bulk.client import Job
 from node.bulk.stream import Stream
 from protocol.chunks import CHUNK_BYTES
-from protocol.effects import Fetch
 from protocol.links.block_delta import (
     BLOCK_BYTES,
     CHUNK_BLOCKS,
@@ -26,11 +23,9 @@ from protocol.links.block_delta import (
     differing,
     worth_comparing,
 )
-from protocol.values import OfferItem, Record
 from storage.blobstore.blobs import Blob
 from tests.support.bulk_world import MIB, Node, World, content_of, record_of, world_in
-
-_numbers = itertools.count(1)
+from tests.support.components.block_deltas import ask, fetched, holds_older
 
 
 @pytest.fixture
@@ -43,26 +38,6 @@ def world(tmp_path: Path) -> Iterator[World]:
 def pair(world: World) -> tuple[Node, Node]:
     """Return the receiver and the holder."""
     return world.node("a"), world.node("b")
-
-
-def fetched(pair: tuple[Node, Node], content: bytes, name: str = "model/best.pth") -> tuple[bytes, int]:
-    """Fetch the content. Return the received bytes, and the payload size that the holder sent."""
-    near, far = pair
-    record = far.blobs.hold(content, name)
-    number = next(_numbers)
-    near.blobs.blobstore.reserve(number, [OfferItem(record)])
-    before = far.throttle.sent_bytes
-    arrivals = len(near.heard.arrived) + 1
-    near.transfers.fetch(Fetch(number, record, ("b",)))
-    arrived = near.heard.arrival(arrivals)
-    assert arrived.failed == ()
-    return near.blobs.arrived_bytes(record), far.throttle.sent_bytes - before
-
-
-def holds_older(node: Node, content: bytes, name: str = "model/best.pth") -> Record:
-    record = node.blobs.hold(content, name)
-    node.blobs.bench.manifest.versions[name] = (record.digest,)
-    return record
 
 
 def changed(content: bytes, blocks: list[int]) -> bytes:
@@ -216,21 +191,6 @@ def test_a_modified_base_is_no_longer_used(pair: tuple[Node, Node]) -> None:
 
 
 # --- the wire ---
-
-
-def ask(pair: tuple[Node, Node], method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
-    near, far = pair
-    connection = near.connections.take(far.name, Job())
-    try:
-        headers = {"Content-Length": str(len(body))} if method == "POST" else {}
-        connection.send_request(method, path, headers)
-        connection.stream.send(body)
-        head = connection.read_response(30)
-        answer = bytearray(head.length)
-        connection.stream.read_into(memoryview(answer))
-        return head.status, bytes(answer)
-    finally:
-        connection.stream.close()
 
 
 def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> None:

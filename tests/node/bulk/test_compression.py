@@ -22,8 +22,8 @@ from node.bulk.stream import Stream, StreamBrokenError, Timeouts
 from node.bulk.throttle import Throttle
 from protocol.chunks import CHUNK_BYTES
 from protocol.links.compression import PACKING_SECONDS, LinkSpeeds, planes_worth
-from tests.node.bulk.test_block_delta import fetched, holds_older
 from tests.support.bulk_world import MIB, Node, content_of, parcels, push
+from tests.support.components.block_deltas import fetched, holds_older
 from tests.support.weights import weights
 
 BF16 = weights(2 * MIB + 4998)

@@ -16,8 +16,8 @@ from storage.blobstore import folder_publication
 from storage.blobstore.folder_publication import FolderPublisher
 from storage.blobstore.publication import Publisher
 from storage.blobstore.under_way import UnderWay
-from tests.node.bulk.test_xor_delta import NEW, OLD, SMALL, pull
 from tests.support.bulk_world import MIB, World, world_in
+from tests.support.components.xor_deltas import NEW, OLD, SMALL, pull
 from tests.support.folders import bring, folder_name, read_folder, record_of, write_folder
 
 FILES = {"config.json": b"{}" * 9_000, "model.safetensors": NEW, "z.txt": b"after the weights"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import struct
 import tracemalloc
@@ -18,22 +17,16 @@ from node.bulk import xor_delta
 from node.bulk.byte_planes import unzstd_into
 from node.bulk.stream import StreamBrokenError
 from node.bulk.xor_delta import XorDeltaReader, XorDeltaWriter
-from protocol.chunks import chunk_count
-from protocol.effects import Pull
 from protocol.links.compression import sample_spans
 from protocol.links.xor_delta import PERCENT_MAX, percent_worth
-from protocol.values import ChunkRange, OfferItem, Record
+from protocol.values import ChunkRange, Record
 from storage.blobstore.blobs import InlineBlob
-from tests.node.bulk.test_block_delta import ask, fetched, holds_older
 from tests.support.bulk_world import MIB, Node, World, content_of, record_of, world_in
+from tests.support.components.block_deltas import ask, fetched, holds_older
+from tests.support.components.xor_deltas import NEW, OLD, SMALL, pull
 from tests.support.folders import bring, folder_name, read_folder, write_folder
 from tests.support.folders import record_of as record_of_folder
 from tests.support.weights import trained, weights
-
-OLD = weights(8 * MIB + 5000)
-NEW = trained(OLD)
-SMALL = len(NEW) * 0.03
-_numbers = itertools.count(1_000)
 
 Pair = tuple[Node, Node]
 
@@ -53,13 +46,6 @@ def pair(world: World) -> Pair:
 def both_hold(pair: Pair, content: bytes = OLD, name: str = "model/best.pth") -> Record:
     holds_older(pair[1], content, name)
     return holds_older(pair[0], content, name)
-
-
-def pull(near: Node, source: str, record: Record, run: ChunkRange | None = None) -> str:
-    number = next(_numbers)
-    near.blobs.blobstore.reserve(7, [OfferItem(record)])
-    near.transfers.pulling.pull(Pull(number, 7, record, source, run or ChunkRange(0, chunk_count(record.size))))
-    return near.heard.pull_end(number).error
 
 
 @pytest.mark.parametrize(

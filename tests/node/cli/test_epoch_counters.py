@@ -8,7 +8,7 @@ from protocol.retention import save_rollback
 from protocol.retention.save_history import cause_between
 from protocol.streams.save_order import has_advanced
 from storage.snapshots.listing import Listing
-from tests.protocol.core.test_shares import RUN, History
+from tests.support.core.shares import RUN, History
 
 NAMES = ("epoch0_step200", "epoch0_step900", "epoch1_step200")  # in the order of their saves
 

@@ -21,9 +21,9 @@ from protocol.effects import Inline
 from protocol.fleet import Host, Kind
 from protocol.values import SNAPSHOT_MARK, Record
 from storage.blobstore.ingest import Accepted
-from tests.storage.test_acceptance import PlainFiles
 from tests.support.blobstores import Bench
 from tests.support.databases import folder_state, games_in, writing
+from tests.support.disks.plain_files import PlainFiles
 from tests.support.ingestors import FLEET, LONG_AGO, Node
 
 STUDY, NAME = "runs/study", "run/runs/study"

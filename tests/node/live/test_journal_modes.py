@@ -11,7 +11,7 @@ import pytest
 from node.ingest.sqlite import journal
 from node.ingest.sqlite.offline_copy import copy_quiet
 from node.ingest.sqlite.snapshot import TICK_NS, SourceBusyError
-from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, fill, writer
+from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, fill, writer
 from tests.support.live_files import dump_of
 
 __all__ = ["bench", "writer"]

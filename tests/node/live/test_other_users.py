@@ -17,7 +17,7 @@ import pytest
 from node.ingest.pages import Outcome
 from node.ingest.sqlite.snapshot import TICK_NS, try_exclusive_use
 from node.live.follower import Follower
-from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, writer
+from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, writer
 
 __all__ = ["bench", "writer"]
 

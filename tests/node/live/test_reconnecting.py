@@ -18,8 +18,8 @@ from node.ingest.sqlite.snapshot import SourceBusyError
 from node.live import capture, tracker
 from node.live.pacing import Pacing
 from protocol.values import Record
-from tests.node.live.test_database_source import PLAY, TOUCH, Bench, bench, writer
 from tests.support.command_line import until
+from tests.support.components.database_sources import PLAY, TOUCH, Bench, bench, writer
 from tests.support.live_files import MemoryStore
 
 __all__ = ["bench", "writer"]

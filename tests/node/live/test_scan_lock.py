@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -16,13 +15,12 @@ from node.ingest.pages import Outcome
 from node.ingest.sqlite import locks, scan_lock
 from node.ingest.sqlite.scan_lock import ScanLock
 from node.ingest.sqlite.source import DatabaseSource
-from tests.chaos.test_live_races import LENGTHS, disturbances
-from tests.node.live.test_database_source import CREATE, PLAY, fill
 from tests.support.agents import GENEROUS_SECONDS
+from tests.support.components.database_races import COUNT, LENGTHS, disturbances, rows_in_main_file
+from tests.support.components.database_sources import CREATE, PLAY, fill
 from tests.support.live_files import Program, Replicator, program
 from tests.support.random_writer import WrittenDatabase
 
-COUNT = "SELECT count(*) FROM games"
 ROWS = 300
 
 
@@ -36,14 +34,6 @@ def until(condition: Callable[[], object]) -> None:
 def is_locked(path: Path, lock: locks.LockRange) -> bool:
     with path.open("rb") as file:
         return locks.is_known_locked(file.fileno(), lock)
-
-
-def rows_in_main_file(path: Path) -> int:
-    with closing(sqlite3.connect(f"file://{path}?immutable=1", uri=True)) as database:
-        try:
-            return database.execute(COUNT).fetchone()[0]
-        except sqlite3.DatabaseError:  # during a checkpoint
-            return -1
 
 
 class Bench:

@@ -14,29 +14,20 @@ from typing import Any
 
 import pytest
 
-from node.mirror import destination, endpoint
+from node.mirror import endpoint
 from node.mirror.endpoint import index, sender, staging, tree
 from node.mirror.endpoint.access import STATE, login_access
 from node.mirror.endpoint.channel import Channel, ChannelBrokenError, EndpointError
 from node.mirror.endpoint.receiver import CHANGED_THERE
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.workflows.mirror_output import remarks
+from tests.support.components.mirror_directories import here, there
 from tests.support.mirrors import far_end, mirrored, read, state_of, write
+
+__all__ = ["here", "there"]  # fixtures
 
 MIB = 1 << 20
 LARGE = Random(1).randbytes(6 * MIB + 17)
-
-
-@pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(destination, "RETRY_SECONDS", 0)
-    return write(tmp_path / "here", {"a": b"one", "lib/b": b"two"})
-
-
-@pytest.fixture
-def there(here: Path) -> Path:
-    assert mirrored(here, here.parent / "there").facts()["state"] == "equal"
-    return here.parent / "there"
 
 
 def test_names_modes_times_and_links_are_preserved(here: Path, there: Path) -> None:

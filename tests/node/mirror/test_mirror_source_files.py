@@ -16,11 +16,11 @@ from node.mirror.endpoint.access import READ, STATE, WRITE, Access
 from node.mirror.endpoint.channel import EndpointError
 from node.mirror.outputs import outputs
 from node.mirror.runs import SERIES, Selection, SendGroup, send_groups
-from tests.node.mirror import test_mirror_endpoints
+from tests.support.components import mirror_directories
 from tests.support.loop_disks import MIB, loop_disk
 from tests.support.mirrors import git, mirrored, read, state_of, write
 
-here, there = test_mirror_endpoints.here, test_mirror_endpoints.there
+here, there = mirror_directories.here, mirror_directories.there
 
 
 def kept(here: Path, there: Path, **options: bool) -> dict[str, bytes]:

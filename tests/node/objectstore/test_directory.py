@@ -14,7 +14,7 @@ from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
 from node.objectstore.values import ANYTHING, BucketError, BucketUnavailableError, InMemory
 from node.run.agent.bucket import LEASES, BucketLease
 from storage.portable.walk import files_below
-from tests.e2e.test_mounts import mounted, sshd  # noqa: F401 - a fixture
+from tests.support.clusters.shared_roots import mounted, sshd  # noqa: F401 - a fixture
 from tests.support.trees import write
 
 pytestmark = pytest.mark.system

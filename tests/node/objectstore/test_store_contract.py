@@ -36,9 +36,9 @@ from protocol.chunks import digest_of
 from protocol.composites import position_of
 from protocol.retention.backup_retention import surplus_documents, surplus_parts
 from protocol.values import Record
-from tests.node.backup.test_stream_archive import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support import imitations
 from tests.support.buckets import Store, s3_store
+from tests.support.components.stream_backups import BY_WRITER, FOLDER, NEW, OLD, epochs
 from tests.support.gates import Asked, Gate, Reply, error
 from tests.support.s3_servers import SERVERS, real_store
 from tests.support.transfers import Command, contents_of, fill

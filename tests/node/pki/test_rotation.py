@@ -12,7 +12,7 @@ from node.pki import rotation
 from node.pki.certificates import ca_pin, describe
 from node.pki.identity import Identity, IdentityError, replace_certificate
 from node.pki.tls import IdentityContexts, pinned_join_context
-from tests.node.pki.test_identity_tls import ALPN, NOW, Node, joined, meet
+from tests.support.components.handshakes import ALPN, NOW, Node, joined, meet
 
 
 class Fleet:

@@ -19,7 +19,7 @@ from node.watch import database_copy, databases, deltas, pacing
 from node.watch.schedule import Schedule
 from node.watch.settings import Settings
 from protocol.errors import Code
-from tests.node.live.test_database_source import CREATE, PLAY, TOUCH, fill
+from tests.support.components.database_sources import CREATE, PLAY, TOUCH, fill
 from tests.support.live_files import Program, dump_of, program
 from tests.support.snapshots import Watched
 

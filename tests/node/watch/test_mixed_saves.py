@@ -11,7 +11,7 @@ from node.restore.interrupted import interrupted_save
 from node.watch import save_gate
 from node.watch.unclosed import Mark
 from protocol.runs.local_files import Attempt
-from tests.node.watch.test_run_moments import NEW, OLD, Run
+from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.trees import write
 
 MODEL, STATE = "model-{}.msgpack", "train_state.msgpack"

@@ -12,48 +12,14 @@ from node.watch import continuous, deltas, pacing, snapshotter
 from node.watch.checkpoints import checkpoints_in
 from node.watch.content import store_tail
 from node.watch.settings import Settings
-from node.watch.unclosed import PAUSE_SECONDS, Mark, record_unclosed
+from node.watch.unclosed import PAUSE_SECONDS, Mark
 from protocol.runs.local_files import Attempt
 from tests.support.checkpoints import saved
-from tests.support.snapshots import Watched
+from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.trees import write
 
-OLD, NEW = b"\1" * 5000, b"\2" * 5000
 LINE = b"x" * 50 + b"\n"
 HAND_WRITTEN = ("pytorch_model.bin", "training_args.bin", "optimizer.pt")
-
-
-class Run(Watched):
-    def update(self, ended=False, globs=()):
-        """Take a snapshot that nobody waits for while the command runs, in which open files are due once an hour.
-
-        After the command has `ended`, it is that of a flush.
-        """
-        return self.snapshot(
-            settings=Settings(
-                0,
-                3600,
-                0,
-                urgent=ended,
-                is_supervised=not ended,
-                checkpoint_globs=globs,
-                is_attempt=True,
-                unstored=[""] * ended,
-            )
-        )
-
-    def saved_earlier(self, *paths):
-        for path in paths:
-            os.utime(write(self.top / path, OLD), (1000, 1000))
-        assert not self.update().pending
-
-    def mark(self, path, mark):
-        record_unclosed(str(self.top), [path], mark)
-
-    def files(self):
-        target = self.top.with_name(f"back-{time.monotonic_ns()}")
-        self.restore(target)
-        return {str(path.relative_to(target)): path.read_bytes() for path in target.rglob("*") if path.is_file()}
 
 
 @pytest.fixture

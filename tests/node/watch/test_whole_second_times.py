@@ -7,7 +7,7 @@ import pytest
 from node.watch import save_gate
 from node.watch.unclosed import Mark
 from storage.blobstore import mappings
-from tests.node.watch.test_run_moments import NEW, OLD, Run
+from tests.support.components.run_snapshots import NEW, OLD, Run
 from tests.support.network_volume import network_volume
 from tests.support.trees import write
 

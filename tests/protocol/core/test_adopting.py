@@ -10,7 +10,7 @@ from protocol import messages as m
 from protocol.replication.conflicts import set_apart
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Record
-from tests.protocol.core.test_series import swept
+from tests.support.core.series import swept
 from tests.support.cores import NOW, Bench, fleet, holding, member, only, private, record, sent, store_of
 
 NAME = "npz/training/5.npz"  # its kind keeps one version

@@ -15,7 +15,7 @@ from protocol.run_states import FAILED, FINISHED, INTERRUPTED, RUNNING
 from protocol.runs.health import Attempt, Protection, RunHealth
 from protocol.scope import Access, GuestScope
 from protocol.streams.lease_record import LEASES, Lease
-from tests.protocol.core.test_guests import visit
+from tests.support.core.guests import visit
 from tests.support.cores import NOW, Bench, record
 
 

@@ -2,7 +2,7 @@
 
 from protocol import events as e
 from protocol import messages as m
-from tests.protocol.core.test_comparing import cells, converse, ready, records, same
+from tests.support.core.anti_entropy import cells, converse, ready, records, same
 from tests.support.cores import NOW, record, sent
 
 

@@ -8,8 +8,8 @@ from protocol.retention.cleanup import Request
 from protocol.retention.keeping import DAY_MS
 from protocol.streams import holding, lease_record
 from protocol.streams.summary import snapshot_id
-from tests.protocol.core.test_history import Run
-from tests.protocol.core.test_streams import STREAM
+from tests.support.core.run_history import Run
+from tests.support.core.streams import STREAM
 
 
 def clean(run, index=None, writing=()):

@@ -6,7 +6,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import Fleet, Host, Kind
 from protocol.values import OPEN_MARK, Place, Record
-from tests.protocol.core.test_series import asked, holder, step, swept
+from tests.support.core.series import asked, holder, step, swept
 from tests.support.cores import NOW, Bench, digest, fleet, holding, only, place, private, record, store_of
 from tests.support.paths import ROOT
 

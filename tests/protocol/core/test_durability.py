@@ -10,7 +10,7 @@ from protocol import effects as f
 from protocol.errors import Code
 from protocol.streams import pruning
 from protocol.streams.durability import Demand, is_durable
-from tests.protocol.core.test_streams import STREAM, Writing, newest, unsent_snapshots
+from tests.support.core.streams import STREAM, Writing, newest, unsent_snapshots
 
 
 def test_a_stated_number_of_copies_applies_to_every_part():

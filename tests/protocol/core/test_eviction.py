@@ -10,16 +10,14 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Kind, Routing
 from protocol.maintenance.eviction import ASK_MS, PROMISE_MS, TRIM_SWEEPS
-from protocol.maintenance.sweep import FIRST_MS
 from protocol.replication.control_records import pin_name
 from protocol.values import NO_DIGEST, Batch, Place, Record
+from tests.support.core.eviction import FINE, FULL, confirms, questions, swept, unlinked
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, rows_of, sent
 
 KINDS = (Kind("one", versions=1), Kind("all", strategy="broadcast", versions=1))
 NAME = "one/x"
 INTERVAL_MS = int(Routing().auto_sync_interval_seconds * 1000)
-FULL = e.DiskChanged(False, True, 1 << 40, 1 << 40, excess_bytes=1 << 20)
-FINE = e.DiskChanged(True, True, 1 << 40, 1 << 30)
 
 
 def ours(path: str = "x", number: int = 5) -> Place:
@@ -31,31 +29,6 @@ def holder(made: Record, *places: Place, holders: tuple[str, ...] = ("gamma", "d
     rows = [made, *(holding(node, 5) for node in ("alpha", *holders))]
     alpha = Bench(of=fleet(kinds=KINDS, **facts)).has(*rows, places=places or (ours(),)).boot()
     return alpha.connect("beta", "gamma", "delta", "epsilon")
-
-
-def swept(alpha: Bench, *events: e.Event, after_ms: int = FIRST_MS) -> list[f.Effect]:
-    """Return the effects of these events and of a sweep."""
-    out = [effect for event in events for effect in alpha.done(event)]
-    out += alpha.tick(after_ms)
-    for scan in only(out, f.Scan):
-        page, last = alpha.catalog.scan(scan.after, scan.limit)
-        out += alpha.done(e.Scanned(scan.op, page, last))
-    return out + alpha.tick()
-
-
-def questions(effects: list[f.Effect]) -> list[str]:
-    return [peer for peer, _ in sent(effects, m.Confirm)]
-
-
-def confirms(alpha: Bench, *nodes: str, held: bool = True) -> list[f.Effect]:
-    out: list[f.Effect] = []
-    for node in nodes:
-        out += alpha.done(e.Received(node, m.Confirmed((digest(5),), (digest(5),) if held else ())))
-    return out
-
-
-def unlinked(effects: list[f.Effect]) -> list[str]:
-    return [gone.path for unlink in only(effects, f.Unlink) for gone in unlink.places]
 
 
 def test_on_a_full_disk_a_replica_is_evicted_once_enough_others_confirm() -> None:

@@ -7,9 +7,9 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host
 from protocol.maintenance.sweep import FIRST_MS
-from tests.protocol.core.test_eviction import confirms
-from tests.protocol.core.test_expiry import unlinked
-from tests.protocol.core.test_streams import Writing
+from tests.support.core.eviction import confirms
+from tests.support.core.expiry import unlinked
+from tests.support.core.streams import Writing
 from tests.support.cores import Bench, fleet, holding, only, private, record, sent
 
 NAME = "checkpoint/checkpoints/step-5"

@@ -10,9 +10,9 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import scanned
 from protocol.fleet import Host, Kind
-from protocol.maintenance.sweep import FIRST_MS
 from protocol.replication.conflicts import set_apart
 from protocol.values import Batch, Record, State
+from tests.support.core.expiry import swept, unlinked
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, sent
 
 DAY_MS = 86_400_000
@@ -28,20 +28,8 @@ def ready() -> Bench:
     return Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma")
 
 
-def swept(alpha: Bench) -> list[f.Effect]:
-    out = alpha.tick(FIRST_MS)
-    for scan in only(out, f.Scan):
-        page, last = alpha.catalog.scan(scan.after, scan.limit)
-        out += alpha.done(e.Scanned(scan.op, page, last))
-    return out + alpha.tick()
-
-
 def forgotten(effects: list[f.Effect]) -> list[str]:
     return [key.name for commit in only(effects, f.Commit) for key in commit.batch.forget_records]
-
-
-def unlinked(effects: list[f.Effect]) -> list[str]:
-    return [gone.path for unlink in only(effects, f.Unlink) for gone in unlink.places]
 
 
 def test_expired_versions_are_dropped_with_their_data_including_the_newest() -> None:

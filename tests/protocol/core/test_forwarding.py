@@ -15,8 +15,8 @@ from protocol.guests.quotas import set_quota
 from protocol.scope import Access, GuestScope, quota_name
 from protocol.transfers.forwarding import TRIES_MAX
 from protocol.values import NO_DIGEST, OfferItem
-from tests.protocol.core.test_guests import MB, SCOPE, guest_bench, sized, verdict, visit
-from tests.protocol.core.test_streams import retirement, their_part
+from tests.support.core.guests import MB, SCOPE, guest_bench, sized, verdict, visit
+from tests.support.core.streams import retirement, their_part
 from tests.support.cores import NAMES, Bench, fleet, holding, member, only, record, sent, takes
 
 

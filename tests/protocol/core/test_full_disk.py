@@ -14,8 +14,8 @@ from protocol import messages as m
 from protocol.names import held_path
 from protocol.replication.deletion import DISK_FULL, UNLINK_MS
 from protocol.values import Place
-from tests.storage.test_hard_links import Setup
 from tests.support.cores import NOW, Bench, digest, only, place
+from tests.support.disks.hard_links import Setup
 
 STEPS = tuple(f"checkpoint/checkpoints/step-{step}" for step in (1, 2, 3))
 CAPACITY_BYTES = 1 << 40

@@ -8,7 +8,7 @@ import pytest
 
 from protocol.clock import HLC_MAX
 from protocol.composites import Position, Retirement, index_name, part_name, position_of, retirement_name
-from protocol.holds import Cause, Hold
+from protocol.holds import Cause
 from protocol.names import called
 from protocol.retention import deleting
 from protocol.retention.keeping import DAY_MS, EXTRA_MAX, HOUR_MS, Rule
@@ -19,30 +19,12 @@ from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.lease_record import LEASES, Lease, Result
 from protocol.streams.marks import DIRECTORY_MARK
 from protocol.streams.trash import KEPT_MS
-from protocol.values import NO_DIGEST, STREAMED_MARK, Record, State
+from protocol.values import NO_DIGEST, STREAMED_MARK, State
+from tests.support.core.guest_pruning import active, exceed_quota, keep_only
 from tests.support.cores import record, takes
 from tests.support.histories import SCOPE, STREAM, Run
 
 HANDOVER = {"cause": Cause.HANDED_OVER, "label": ""}
-
-
-def active(run: Run) -> list[Hold]:
-    return [hold for hold in run.view.retirements.holds(STREAM) if hold.is_active(run.alpha.now_ms)]
-
-
-def keep_only(run: Run, newest: Record) -> None:
-    """Have gpu1 release every hold, and retire all of its epoch but one snapshot."""
-    run.relays("gpu1", map(holding.released, active(run)))
-    run.retires(newest, [newest])
-    run.settle()
-
-
-def exceed_quota(run: Run) -> None:
-    large = replace(record(part_name(STREAM, Position("f" * 16, 0)), 9_000, "gpu1"), size=10**12)
-    for _ in range(2):
-        answers = takes(run.scanned(run.alpha.offer("gpu1", large)))
-    assert "quota" in answers[0].refused[0]
-    run.wait()
 
 
 def test_the_retirements_of_an_honest_guest_are_committed_at_once() -> None:

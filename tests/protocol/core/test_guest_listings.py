@@ -9,8 +9,7 @@ from protocol import messages as m
 from protocol.leases import tenure
 from protocol.leases.procedures import catch_up_with_listings
 from protocol.streams.save_order import rollback_name
-from tests.protocol.core.test_guests import SCOPE, guest_bench, scanned, visit
-from tests.protocol.core.test_procedures import SlowScope
+from tests.support.core.guests import SCOPE, SlowScope, guest_bench, scanned, visit
 from tests.support.cores import Bench, record, sent
 
 NAMES = (

@@ -9,49 +9,12 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.composites import INHERITED_MARK
-from protocol.core import NodeCore
 from protocol.errors import Code
-from protocol.fleet import Fleet
 from protocol.gossip.members import GUEST_SILENT_MS
 from protocol.guests.quotas import STAGED_MS
-from protocol.scope import GuestScope
-from protocol.values import NO_DIGEST, Batch, Record, State
-from tests.support.cores import NAMES, NOW, Bench, hello, holding, member, only, record, sent, takes
-
-MB = 10**6
-SCOPE = GuestScope(("model/*",), ("*/run7/*",), 10 * MB, "aa")
-
-
-def guest_bench(of: Fleet | None = None) -> Bench:
-    """Return the started core of the guest gpu1."""
-    guest = Bench("gpu1", of)
-    guest.core = NodeCore("gpu1", guest.store, guest.fleet, guest.catalog, Random(0), 1, scope=SCOPE)
-    return guest.boot()
-
-
-def scanned(alpha: Bench, effects: list[f.Effect]) -> list[f.Effect]:
-    """Answer the scans among these effects, and return the effects with all that follow."""
-    for effect in effects:
-        if isinstance(effect, f.Scan):
-            effects += alpha.done(e.Scanned(effect.op, *alpha.catalog.scan(effect.after, effect.limit)))
-    return effects
-
-
-def visit(alpha: Bench, node: str, scope: GuestScope = SCOPE) -> list[f.Effect]:
-    return scanned(alpha, alpha.done(e.GuestUp(node, hello(node, (0, 0), address=""), scope)))
-
-
-def sized(number: int, origin: str, size: int) -> Record:
-    return replace(record(f"file/run7/{number}", number, origin), size=size)
-
-
-def verdict(alpha: Bench, offered: Record) -> str:
-    """Offer a record until the answer is definite. Return the refusal, or "" if space is being reserved."""
-    for _ in range(2):
-        answers = takes(scanned(alpha, alpha.offer(offered.origin, offered, transfer=offered.digest[3])))
-        if not answers or answers[0].refused != (m.BUSY,):
-            break
-    return answers[0].refused[0] if answers else ""
+from protocol.values import NO_DIGEST, Batch, State
+from tests.support.core.guests import MB, SCOPE, scanned, sized, verdict, visit
+from tests.support.cores import NAMES, NOW, Bench, holding, member, only, record, sent
 
 
 def test_guests_are_admitted_only_if_every_member_enforces_scopes_and_only_under_a_free_name() -> None:

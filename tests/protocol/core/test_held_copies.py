@@ -1,46 +1,14 @@
 """A held version without replicas gets a copy that its user cannot rewrite."""
 
-from dataclasses import replace
-
 import pytest
 
 from protocol import effects as f
 from protocol import events as e
-from protocol.fleet import Host
-from protocol.holds import INPUT_LABEL, Cause, version_hold
-from protocol.names import held_path
+from protocol.holds import Cause, version_hold
 from protocol.streams import holding
-from tests.protocol.core.test_eviction import FINE, swept, unlinked
-from tests.protocol.core.test_streams import Writing
-from tests.support.cores import NOW, Bench, digest, fleet, only, place, private
-
-SIZE = 100 << 20
-
-
-def alone(address="alpha:7946") -> Writing:
-    return Writing(Bench(of=replace(fleet(), hosts={"alpha": Host("alpha", address=address)})).boot())
-
-
-def link(number):
-    return replace(private(number), path=held_path(digest(number), "alpha", 1), size=SIZE)
-
-
-def add_large(writing, number, is_link=True):
-    source = f.Referenced(link(number)) if is_link else f.PrivateCopy(replace(private(number), size=SIZE))
-    return writing.post(writing.writer.add(digest(number), digest(number), SIZE, source, disposable=True))
-
-
-def copied(effects):
-    return [item.record for publish in only(effects, f.Publish) for item in publish.items if item.path is None]
-
-
-def hold(bench, index):
-    return bench.done(holding.declared(holding.user_hold(index, INPUT_LABEL)))
-
-
-def finish_copy(bench, effects, number):
-    (publish,) = only(effects, f.Publish)
-    return bench.done(e.Published(publish.op, ((publish.items[0].record, private(number)),)))
+from tests.support.core.eviction import FINE, swept, unlinked
+from tests.support.core.held_copies import SIZE, add_large, alone, copied, finish_copy, hold, link
+from tests.support.cores import NOW, only, place, private
 
 
 def test_a_hold_copies_the_linked_parts_once():

@@ -10,7 +10,7 @@ from protocol import events as e
 from protocol.fleet import Kind
 from protocol.names import folder_name
 from protocol.values import MODIFIED, OPEN_MARK, Record
-from tests.protocol.core.test_series import swept
+from tests.support.core.series import swept
 from tests.support.cores import NOW, Bench, fleet, holding, only, record
 
 HOUR_MS = 3_600_000

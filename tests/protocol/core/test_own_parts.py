@@ -6,9 +6,9 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.maintenance.eviction import ASK_MS
 from protocol.streams.lease_record import LEASES, Lease
-from tests.protocol.core.test_eviction import FULL, confirms, questions, swept, unlinked
-from tests.protocol.core.test_held_copies import SIZE, add_large, alone, copied, finish_copy, hold, link
-from tests.protocol.core.test_streams import Writing
+from tests.support.core.eviction import FULL, confirms, questions, swept, unlinked
+from tests.support.core.held_copies import SIZE, add_large, alone, copied, finish_copy, hold, link
+from tests.support.core.streams import Writing
 from tests.support.cores import digest, private
 
 

@@ -4,7 +4,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.composites import Retirement
 from protocol.replication.part_holders import GOSSIPED_MS
-from tests.protocol.core.test_streams import Writing, after_beta, retirement, their_index, their_part
+from tests.support.core.streams import Writing, after_beta, retirement, their_index, their_part
 from tests.support.cores import Bench, offered_to, refusal, takes
 
 PEERS = ("beta", "gamma", "delta", "epsilon")

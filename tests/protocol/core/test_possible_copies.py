@@ -5,7 +5,7 @@ import pytest
 from protocol import events as e
 from protocol.fleet import Fleet, Host, Routing
 from protocol.gossip.members import GUEST_EXPECTED_MS, REPAIR_GRACE_MS
-from tests.protocol.core.test_guests import SCOPE, guest_bench, visit
+from tests.support.core.guests import SCOPE, guest_bench, visit
 from tests.support.cores import Bench, hello
 
 

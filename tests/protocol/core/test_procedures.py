@@ -1,6 +1,5 @@
 """What an attempt and a hold wait for before they report success. The test plays the peers."""
 
-from collections import Counter
 from dataclasses import dataclass
 
 import pytest
@@ -11,7 +10,6 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.errors import Code
-from protocol.events import Declare
 from protocol.gossip.peers import DIALLING_MS_MAX
 from protocol.leases import tenure
 from protocol.leases.procedures import await_listings, catch_up, catch_up_with_listings
@@ -24,9 +22,9 @@ from protocol.streams import holding
 from protocol.streams import lease_record as leases
 from protocol.values import Batch, Rows
 from simulations.engine.manifest import MemoryCatalog
-from tests.protocol.core.test_guests import guest_bench
-from tests.protocol.core.test_history import Run
-from tests.support.cores import NAMES, Bench, record, sent
+from tests.support.core.guests import SlowScope, execute
+from tests.support.core.run_history import Run
+from tests.support.cores import NAMES, Bench, record
 from tests.support.cores import holding as held_by
 
 
@@ -39,22 +37,6 @@ class BenchTimer:
         return self.bench.now_ms
 
     elapsed_ms = now_ms
-
-
-def execute(run, procedure, answer_peers):
-    """`answer_peers` is called whenever the procedure asks the peers for their sketches."""
-    answer = None
-    while True:
-        try:
-            step = procedure.send(answer)
-        except StopIteration as end:
-            return end.value
-        answer = run.post(step) if isinstance(step, Declare) else None
-        if isinstance(step, int):
-            run.bench.now_ms += step
-        elif isinstance(step, e.CatchUp):
-            run.bench.done(step)
-            answer_peers()
 
 
 def compares_without(bench, peer, prefix):
@@ -174,61 +156,6 @@ def test_no_term_starts_while_the_peers_answer_without_having_its_announcement(l
             compares_without(run.bench, peer, lacking)
 
     assert execute(run, tenure.take(run.view, BenchTimer(run.bench), "run7", "own", True), answer) == tenure.Granted(0)
-
-
-class SlowScope:
-    """A guest whose members each need some time to list its scope. It serves as the timer, too."""
-
-    poll_ms = 100
-    page_ms = 500
-    sends_rows = False  # while a page is on its way
-    committing = NAMES  # the members that store the guest's records, and so send them back
-
-    def __init__(self, listing_ms):
-        self.bench = guest_bench().connect(*NAMES)
-        self.view = self.bench.core.streams
-        self.listings = Counter()
-        self.listing_ms = dict(zip(NAMES, listing_ms, strict=True))
-        self._ends_ms, self._page_due_ms = {}, {}
-        self.answer()
-
-    def now_ms(self):
-        return self.bench.now_ms
-
-    def elapsed_ms(self):
-        self.answer()
-        return self.bench.now_ms
-
-    def post(self, event):
-        self.bench.done(event)
-        written = self.view.ctx.current(event.name)
-        for peer in self.committing:
-            self.bench.told(peer, written)
-        return written
-
-    def answer(self):
-        now_ms = self.bench.now_ms
-        for peer, request in sent(self.bench.effects, m.ScopeWanted):
-            if request.first:
-                self.listings[peer] += 1
-                self._ends_ms[peer] = now_ms + self.listing_ms[peer]
-            self._page_due_ms[peer] = now_ms + self.page_ms
-        self.bench.effects.clear()
-        for peer in self._page_due_ms if self.sends_rows else ():
-            self.bench.told(peer, record("model/1", 1))
-        for peer in [peer for peer, due_ms in self._page_due_ms.items() if due_ms <= now_ms]:
-            del self._page_due_ms[peer]
-            self.bench.done(e.Received(peer, m.ScopePage(more=now_ms < self._ends_ms[peer])))
-
-    def execute(self, procedure):
-        return execute(self, procedure, self.answer)
-
-    def conclude(self, forced=False):
-        """Return why the run is not safe, and how many seconds that answer took."""
-        self.bench.now_ms += 1
-        began_ms = self.bench.now_ms
-        why = self.execute(tenure.conclude(self.view, self, "run7", "own", forced))
-        return why, (self.bench.now_ms - began_ms) / 1000
 
 
 @pytest.mark.parametrize(

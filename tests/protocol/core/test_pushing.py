@@ -12,7 +12,7 @@ from protocol.fleet import Bandwidth, Host, Kind, Routing
 from protocol.gossip.peers import UNUSED_MS
 from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
 from protocol.values import ChunkRange, Holding, OfferItem, Record
-from tests.protocol.core.test_expiry import swept
+from tests.support.core.expiry import swept
 from tests.support.cores import (
     Bench,
     digest,

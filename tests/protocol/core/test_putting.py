@@ -15,7 +15,7 @@ from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.user_files import IN_ROOT_MARK, identity_of
 from protocol.values import MODIFIED, Batch, Holding, OfferItem, Record, RecordKey, Rows
-from tests.protocol.core.test_eviction import confirms
+from tests.support.core.eviction import confirms
 from tests.support.cores import (
     NAMES,
     NOW,

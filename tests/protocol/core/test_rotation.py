@@ -1,24 +1,21 @@
 """A full fleet deletes checkpoints that the trainer has rotated out, and no others, to store a new one."""
 
-import json
 import random
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from node.api.put_source import stated_meta
-from node.ipc.interface import PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
 from protocol.messages import room_in, with_room
 from protocol.replication.lineage import Lineages
-from protocol.replication.rotation import ON_DISK
 from protocol.replication.undeletion import restored_record
-from protocol.values import COPIES_ASKED, ROTATED_MARK, SPACE_MARK, Record, State
+from protocol.values import COPIES_ASKED, SPACE_MARK, Record, State
 from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
+from tests.support.core.series import hook_meta, name
 from tests.support.cores import (
     NOW,
     Bench,
@@ -38,20 +35,10 @@ FULL = "this node holds its limit of 42000000 bytes for others"
 PEERS = ("beta", "gamma")
 
 
-def name(step: int) -> str:
-    return f"run/a/step-{step}"
-
-
 def saved(step: int, origin: str = "alpha", meta: tuple[Any, ...] = (), store: str = "") -> Record:
     """Return a checkpoint with the lineage of the store that wrote it, by default its origin's."""
     made = record(name(step), step, origin, NOW - 60_000 + step, meta=meta)
     return replace(Lineages(Bench(origin, store=store_of(store or origin)).core.ctx).marked(made, []), size=2_000)
-
-
-def hook_meta(directory: str, step: int, listed: str) -> tuple[Any, ...]:
-    """Return the meta that the agent records for a hook's put from this directory."""
-    stated = [ROTATED_MARK, ("source", f"{directory}/step-{step}"), (ON_DISK, listed)]
-    return stated_meta(PutRequest("run", name(step), 2_000, 0o644, meta=json.dumps(stated)))
 
 
 def trainer(

@@ -7,7 +7,7 @@ import pytest
 from protocol.composites import Position, index_name
 from protocol.shares.records import Job
 from protocol.streams.save_order import Rollback, has_advanced, is_continued, ranked_time_ms
-from tests.protocol.core.test_shares import JOB, RUN, History, commit, second, share_of
+from tests.support.core.shares import JOB, RUN, History, commit, second, share_of
 from tests.support.cores import NOW, record
 
 DAY_MS = 86_400_000

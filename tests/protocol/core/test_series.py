@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -12,50 +11,15 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import SCANNED_MAX
-from protocol.fleet import Kind, Routing
-from protocol.maintenance.sweep import FIRST_MS
+from protocol.fleet import Routing
 from protocol.names import folder_name
 from protocol.replication.control_records import broadcast_name, pin_name, version_meta
 from protocol.replication.series import series_of
-from protocol.values import COPIES_ASKED, NO_DIGEST, OPEN_MARK, ROTATED_MARK, SAVED, Digest, Record
+from protocol.values import COPIES_ASKED, NO_DIGEST, OPEN_MARK, ROTATED_MARK, SAVED, Record
+from tests.support.core.series import KINDS, asked, holder, step, swept
 from tests.support.cores import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, sent
 
-KINDS = (Kind("run", versions=1, keep=2), Kind("all", versions=1), Kind("wide", versions=1, keep=2, roles=("worker",)))
 INTERVAL_MS = int(Routing().auto_sync_interval_seconds * 1000)
-HOUR_MS = 3_600_000
-
-
-def step(number: int, **facts: Any) -> Record:
-    """Return a checkpoint that beta saved an hour ago. Higher steps were saved later."""
-    kind, size = facts.pop("kind", "run"), facts.pop("size", 5_000)
-    made = record(f"{kind}/a/step-{number}", number, at_ms=NOW - HOUR_MS + number, **facts)
-    return replace(made, size=size)
-
-
-def holder(*steps: Record, holders: tuple[str, ...] = ("alpha", "gamma"), **facts: Any) -> Bench:
-    """Return alpha with replicas of beta's checkpoints, which the other `holders` also have."""
-    numbers = [int.from_bytes(made.digest[:4], "big") for made in steps]
-    rows = [holding(node, number) for node in ("beta", *holders) for number in numbers]
-    places = [replace(place(f"a/step-{number}", number), published=True) for number in numbers]
-    alpha = Bench(of=fleet(kinds=KINDS, **facts)).has(*steps, *rows, places=places).boot()
-    return alpha.connect("beta", "gamma", "delta")
-
-
-def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
-    """Return the effects of the next sweep and of those that follow at once. The first only collects the series."""
-    out = alpha.tick(after_ms)
-    for _ in range(10):
-        scans = only(out, f.Scan)
-        for scan in scans:
-            out = [effect for effect in out if effect is not scan]
-            page, last = alpha.catalog.scan(scan.after, scan.limit)
-            out += alpha.done(e.Scanned(scan.op, page, last))
-        out += alpha.tick()
-    return out
-
-
-def asked(effects: list[f.Effect]) -> dict[str, tuple[Digest, ...]]:
-    return {peer: question.digests for peer, question in sent(effects, m.Confirm)}
 
 
 def confirms(alpha: Bench, number: int, **spared: bool) -> list[str]:

@@ -13,9 +13,9 @@ from protocol.retention.save_retention import LATE_SHARE_MS
 from protocol.shares.records import Job
 from protocol.streams.pruning import retire_save
 from protocol.streams.sharing import ShareWriter
-from tests.protocol.core.test_series import swept
-from tests.protocol.core.test_shares import JOB, STEP, History, content, post, second, share_of
-from tests.protocol.core.test_streams import on_ephemeral_node
+from tests.support.core.series import swept
+from tests.support.core.shares import JOB, STEP, History, content, post, second, share_of
+from tests.support.core.streams import on_ephemeral_node
 from tests.support.cores import Bench, holding, only, rows_of
 
 WIDE = replace(JOB, nodes=("alpha", "beta", "kappa", "sigma"))

@@ -18,7 +18,7 @@ from protocol.retention.live_expiry import has_expired
 from protocol.retention.live_retention import HOUR_MS, LivePolicy
 from protocol.streams.holding import PROTECTED_MS
 from protocol.streams.writer import EpochWriter
-from tests.protocol.core.test_streams import Writing
+from tests.support.core.streams import Writing
 from tests.support.cores import Bench, fleet, holding, only, record
 
 NAME, PEERS = "data/x", ("gamma", "delta")

@@ -19,9 +19,9 @@ from protocol.streams.summary import Summary
 from protocol.streams.upload_order import PATIENCE_MS, uploading
 from protocol.transfers.leftovers import SETTLE_MS
 from protocol.values import OfferItem
-from tests.protocol.core.test_history import Run
-from tests.protocol.core.test_shares import JOB, RUN, content, post, second, share_of
-from tests.protocol.core.test_streams import STREAM, retirement, their_part
+from tests.support.core.run_history import Run
+from tests.support.core.shares import JOB, RUN, content, post, second, share_of
+from tests.support.core.streams import STREAM, retirement, their_part
 from tests.support.cores import Bench, digest, only, private, sent
 from tests.support.cores import holding as held_by
 

@@ -1,0 +1,33 @@
+"""The tests mirror the source, and share code only through helper modules."""
+
+import re
+
+import pytest
+
+from tests.support.paths import ROOT
+
+TESTS = ROOT / "tests"
+IMPORT = re.compile(r"^ *(?:from (?:tests|\.)\S* import (?:\([^)]*\)|.*)|import tests\b.*)", re.MULTILINE)
+
+
+def imports_of_tests(source: str) -> list[str]:
+    return [statement for statement in IMPORT.findall(source) if re.search(r"\btest_", statement)]
+
+
+def test_no_module_imports_a_test() -> None:
+    """Move the shared code to tests/support."""
+    found = {path: imports_of_tests(path.read_text()) for path in TESTS.rglob("*.py")}
+    assert {path: statements for path, statements in found.items() if statements} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.test_a import b",
+        "from tests import (\n a,\n test_b)",
+        "  import tests.test_a",
+        "from . import test_a",
+    ],
+)
+def test_every_form_of_import_is_found(source: str) -> None:
+    assert imports_of_tests(source)

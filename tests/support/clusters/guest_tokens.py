@@ -1,0 +1,40 @@
+"""Issues the tokens and certificates with which guests join real agents."""
+
+from __future__ import annotations
+
+import shutil
+import time
+
+from node.config import HOSTS_FILE_NAME
+from node.demo.local_fleet import LocalFleet, Node
+from node.pki.certificates import issue
+from node.pki.identity import CA_KEY, Identity, begin_join, install_identity
+from tests.support.agents import HOSTS, spore
+from tests.support.guests import scope_of
+
+PAIR = {name: HOSTS[name] for name in "ab"}
+
+
+def add_guest_with_old_certificate(fleet: LocalFleet, name: str) -> None:
+    folder, now = fleet.folder / name, time.time()
+    issuer = Identity.load(fleet.nodes["a"].folder, now=now)
+    key, request = (issuer.folder / CA_KEY).read_bytes(), begin_join(folder, name)
+    scope = scope_of(write=["watch/*"])
+    certificate = issue(key, issuer.authority_pem, request, name, ephemeral=True, now=now - 6.5 * 86_400, scope=scope)
+    install_identity(folder, issuer.ca_pem, certificate, node=name, pin=issuer.ca_pin, now=now)
+    shutil.copy(fleet.nodes["a"].folder / HOSTS_FILE_NAME, folder)
+    fleet.nodes[name] = Node(name, folder, 0)
+
+
+def guest_token(fleet: LocalFleet, *scope: str) -> str:
+    """Create a token as soon as the issuer knows that every member enforces scopes."""
+    arguments = ("token", "--guest", "--uses", "2", *scope)
+    made = fleet.until(lambda: fleet.spore("a", *arguments, check=False).stdout, "a makes a guest token")
+    return str(made).strip()
+
+
+def join(fleet: LocalFleet, token: str, name: str) -> None:
+    fleet.nodes[name] = Node(name, fleet.folder / name, 0)
+    joined = spore("join", token, fleet.nodes[name].folder, "--node", name)
+    assert not joined.returncode, joined.stderr
+    fleet.start(name)

@@ -1,0 +1,15 @@
+"""Checks which release an agent runs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from node.demo.local_fleet import LocalFleet
+
+
+def runs(fleet: LocalFleet, node: str) -> Path:
+    """Return the directory from which an agent loaded its packages."""
+    process = fleet.nodes[node].process
+    assert process is not None
+    return Path(os.readlink(f"/proc/{process.pid}/cwd"))

@@ -1,0 +1,44 @@
+"""Takes snapshots of a run's directory without an agent."""
+
+import os
+import time
+
+from node.watch.settings import Settings
+from node.watch.unclosed import record_unclosed
+from tests.support.snapshots import Watched
+from tests.support.trees import write
+
+OLD, NEW = b"\1" * 5000, b"\2" * 5000
+
+
+class Run(Watched):
+    def update(self, ended=False, globs=()):
+        """Take a snapshot that nobody waits for while the command runs, in which open files are due once an hour.
+
+        After the command has `ended`, it is that of a flush.
+        """
+        return self.snapshot(
+            settings=Settings(
+                0,
+                3600,
+                0,
+                urgent=ended,
+                is_supervised=not ended,
+                checkpoint_globs=globs,
+                is_attempt=True,
+                unstored=[""] * ended,
+            )
+        )
+
+    def saved_earlier(self, *paths):
+        for path in paths:
+            os.utime(write(self.top / path, OLD), (1000, 1000))
+        assert not self.update().pending
+
+    def mark(self, path, mark):
+        record_unclosed(str(self.top), [path], mark)
+
+    def files(self):
+        target = self.top.with_name(f"back-{time.monotonic_ns()}")
+        self.restore(target)
+        return {str(path.relative_to(target)): path.read_bytes() for path in target.rglob("*") if path.is_file()}

@@ -1,0 +1,8 @@
+"""Content of several chunks, for the tests of staging."""
+
+from __future__ import annotations
+
+from protocol.chunks import CHUNK_BYTES
+from tests.support.blobstores import some_bytes
+
+BIG = some_bytes(5 * CHUNK_BYTES + 7)
