@@ -16,7 +16,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from node.ingest.open_logs import LOG_ENDINGS, stays_open
+from node.ingest.checkpoints.names import stays_open
+from node.ingest.open_logs import LOG_ENDINGS
 from node.ingest.patterns import sidecar_base
 from node.ingest.sqlite.snapshot import close_between_copies
 from node.ingest.stability import has_log, is_database

@@ -8,12 +8,12 @@ artifact. The original is left alone, because its program is still writing it. A
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from node.ingest.checkpoints.names import stays_open
 from protocol.values import OPEN_MARK, Place
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree
@@ -34,15 +34,9 @@ SOON_BYTES = 64 << 20  # logs up to this size are copied at every safety check, 
 PACED_MAX = 10_000  # beyond this, the oldest files may be copied a little early
 BLOCK_BYTES = 1 << 20
 
-_LOG_NAME = re.compile(r"\.(?:log|jsonl)$|\.log\.\d+$|^std(?:out|err)$|tfevents")
 
 Meta = tuple[tuple[str, str], ...]
 META: Meta = (OPEN_MARK,)
-
-
-def stays_open(path: str) -> bool:
-    """Return whether a file is a log that stays open and is useful before it is complete."""
-    return _LOG_NAME.search(path.rpartition("/")[2]) is not None
 
 
 @dataclass(slots=True)

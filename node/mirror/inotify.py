@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import select
 from collections.abc import Iterator
 from pathlib import Path
 
 from node.host import inotify
-from node.mirror.endpoint.folder import joined
 from storage.mounts import may_be_remote
 
 EVENTS_MAX = 1024  # per call, so that the caller can check its timers
@@ -69,6 +69,6 @@ class Notifications:
             if mask & inotify.IN_IGNORED:
                 self._folders.pop(watch, None)
             if folder is not None and name:
-                yield joined(folder, name), bool(mask & inotify.IN_ISDIR)
+                yield posixpath.join(folder, name), bool(mask & inotify.IN_ISDIR)
             elif folder == "":
                 yield "", True

@@ -17,6 +17,7 @@ from node.ingest.checkpoints.containers import State, state_of
 from node.ingest.checkpoints.contents import save_time_ns
 from node.ingest.checkpoints.formats import UNREADABLE, DamagedError, opened
 from node.ingest.checkpoints.frameworks import (
+    NAMES_MAX,
     Checkpoint,
     Framework,
     IncompleteError,
@@ -25,7 +26,6 @@ from node.ingest.checkpoints.frameworks import (
     will_be_renamed,
 )
 from node.ingest.checkpoints.inspection import examine, has_writer
-from node.ingest.checkpoints.matcher import NAMES_MAX
 from node.ingest.checkpoints.names import SAVE_ENDINGS, is_log, is_log_in_checkpoint, may_be_save, mentions_log
 from node.ingest.checkpoints.namesakes import Objection, weigh_objection
 from node.ingest.stability import is_database

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Literal
 
-from node.mirror.endpoint.gitignore import Patterns
+from node.mirror.gitignore import Patterns
 from node.mirror.ignore_text import lines_of
 from protocol.names import HELD_FOLDER
 from storage.portable.no_follow import FOLDER_FLAGS

@@ -39,6 +39,7 @@ CLOCKS_DIFFER_NS = 2_000_000_000  # clock skew between nodes that write one dire
 SILENT_SECONDS = 600  # a wandb run that is silent this long is assumed dead; a live one writes every 15 seconds
 PAUSE_SECONDS = 300  # the longest pause between two files of one checkpoint; later changes come from a user
 
+NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
 _TEMPORARY = re.compile(
     r"(?:.*[-_.])?tmp(?:[-_.].*)?"  # tmp-checkpoint-500, step1000-tmp, 100.orbax-checkpoint-tmp, checkpoint_tmp_a1b2
     r"|tmp[a-z0-9_]{8}|\.tmp[a-z0-9]{6}"  # Python's `tempfile`, and Rust's, which safetensors uses

@@ -10,12 +10,11 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
-from node.ingest.checkpoints.frameworks import framework_of, is_temp_file, will_be_renamed
+from node.ingest.checkpoints.frameworks import NAMES_MAX, framework_of, is_temp_file, will_be_renamed
 from node.ingest.patterns import NO_GLOBS, KindPatterns, reserved
 from protocol.names import SQLITE_SIDECARS
 from storage.archive.tree import read_tree
 
-NAMES_MAX = 1_000  # entries read per directory; a framework's own files are among the first thousand
 ANY_FILE = "\x01"  # no glob names this file, so a glob that matches it matches every file of its directory
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 
-from node.ingest.open_logs import stays_open
 from protocol.names import INCOMPLETE
 
 SAVE_ENDINGS = (".ckpt", ".pt", ".pth", ".safetensors", ".pth.tar", ".pt.tar", ".keras", ".weights.h5")
@@ -30,6 +29,8 @@ _LOG = re.compile(
     r"(?<![a-z])(?:logs?|metrics?|events?|history|progress|stats|loss|losses|scalars|monitor|stdout|stderr|console)"
     r"(?![a-z])"
 )
+
+_LOG_NAME = re.compile(r"\.(?:log|jsonl)$|\.log\.\d+$|^std(?:out|err)$|tfevents")
 
 
 def may_be_save(path: str) -> bool:
@@ -76,3 +77,8 @@ def is_log_in_checkpoint(path: str) -> bool:
 def mentions_log(path: str) -> bool:
     """Whether a path has a word such as `log` or `metrics`."""
     return _LOG.search(path.lower()) is not None
+
+
+def stays_open(path: str) -> bool:
+    """Return whether a file is a log that stays open and is useful before it is complete."""
+    return _LOG_NAME.search(path.rpartition("/")[2]) is not None

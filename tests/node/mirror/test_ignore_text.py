@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from node.mirror.endpoint.gitignore import Patterns
+from node.mirror.gitignore import Patterns
 from node.mirror.ignore_text import lines_of
 from tests.support.snapshots import Watched
 from tests.support.trees import write

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from node.mirror.endpoint.gitignore import Patterns
+from node.mirror.gitignore import Patterns
 from node.mirror.mirror import Source
 from node.mirror.plans import Plan
 from tests.support.lengths import sampled
