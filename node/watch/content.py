@@ -5,13 +5,16 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
-from node.watch.parts import Parts
 from storage.errors import FileChangingError
 from storage.snapshots.entries import HOLE, Entry, Extent
 from storage.snapshots.packs import FAN_IN
+
+if TYPE_CHECKING:
+    from node.watch.parts import Parts
 
 BLOCK_BYTES = 1 << 20
 HOLE_BYTES_MIN = 4096  # one block of most file systems

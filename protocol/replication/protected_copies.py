@@ -17,10 +17,9 @@ from protocol.names import INDEX_KIND, NAME_BYTES_MAX, called, is_folder, name_a
 from protocol.replication.conflicts import UNTIL, are_kept, continues, set_apart
 from protocol.replication.removals import standing
 from protocol.replication.series import series_of
-from protocol.values import ROTATED_MARK, SNAPSHOT_MARK, Record, State, number_in
+from protocol.values import ROTATED_MARK, SNAPSHOT_MARK, USED, Record, State, number_in
 
 LABEL = "shrank"
-USED = "used"  # a meta field of a database's version or snapshot: its bytes, without the free pages
 PROTECTED_MS = 7 * 24 * 3600 * 1000  # as for a run
 COPIES_MAX = 4  # per name, as for a run
 FULL_SHARE = 0.98  # a later version with this much of the largest one's data is the better one to keep

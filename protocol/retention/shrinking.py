@@ -10,13 +10,13 @@ from protocol.composites import position_of
 from protocol.holds import Cause
 from protocol.names import called, folder_name, is_composite
 from protocol.replication.lineage import STORE
-from protocol.replication.protected_copies import USED, halvings, until_ms
+from protocol.replication.protected_copies import halvings, until_ms
 from protocol.replication.removals import standing
 from protocol.retention import keeping
 from protocol.retention.keeping import Point, Protected
 from protocol.streams import holding, marks
 from protocol.streams.view import StreamView
-from protocol.values import NodeId, Record, RecordKey, number_in, text_in
+from protocol.values import USED, NodeId, Record, RecordKey, number_in, text_in
 
 
 def data_bytes(record: Record) -> int:

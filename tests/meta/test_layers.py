@@ -132,12 +132,34 @@ ALLOWED_IMPORTS: dict[str, str] = {
     """,
 }
 
+# The modules that those imports may load in turn: values, formats and file access, but no heuristic.
+ALLOWED_INDIRECTLY: dict[str, str] = {
+    "node/reader": """
+        protocol.config_hash protocol.fleet protocol.multimap
+        protocol.collector.entries protocol.collector.margins protocol.collector.snapshots
+        storage.files storage.portable storage.blobstore.file_io storage.blobstore.hashing storage.blobstore.locations
+        storage.blobstore.safe_paths storage.blobstore.store storage.blobstore.under_way
+    """,
+    "protocol/collector": "protocol.errors",
+    "node/agent/verifier": """
+        protocol.chunks protocol.composites protocol.config_hash protocol.fleet protocol.log_events protocol.messages
+        protocol.scope protocol.placement.ranking protocol.sketch.cells protocol.swim.claims
+        storage.blobstore.hashing node.mirror.gitignore node.mirror.ignore_text node.ingest.stability
+        node.ingest.sqlite.checks node.ingest.sqlite.header storage.segments.format
+    """,
+}
+
 
 @cache
 def nodes(top: ast.AST) -> list[ast.AST]:
     if isinstance(top, ast.Module):
         return [node for part in top.body for node in nodes(part)]
     return list(ast.walk(top))
+
+
+def source_of(node: ast.ImportFrom, path: Path) -> str:
+    package = place(path.parent).replace("/", ".") if node.level else ""
+    return ".".join(filter(None, (package, node.module)))
 
 
 @cache
@@ -152,8 +174,7 @@ def imports(path: Path) -> list[tuple[str, int]]:
             # those import relatively.
             is_renamed = path.parent.name in ("portable", "spore_auto_resume")
             assert not node.level or is_renamed, f"{place(path)}:{node.lineno} imports relatively"
-            package = place(path.parent).replace("/", ".") if node.level else ""
-            module = ".".join(filter(None, (package, node.module)))
+            module = source_of(node, path)
             names = [f"{module}.{alias.name}" for alias in node.names] if module in PACKAGES else [module]
             found += [(name, node.lineno) for name in names]
     return found
@@ -206,6 +227,30 @@ def test_the_trusted_packages_import_no_heuristic() -> None:
         assert {name for name in names if not f"{name}.".startswith(prefixes)} == set(), package
 
 
+@pytest.mark.parametrize("package", sorted(ALLOWED_IMPORTS))
+def test_the_trusted_packages_load_no_heuristic_through_other_modules(package: str) -> None:
+    allowed = (name_of(package), *ALLOWED_IMPORTS[package].split(), *ALLOWED_INDIRECTLY[package].split())
+    prefixes = tuple(f"{name}." for name in allowed)
+    chains = import_chains(package)
+    assert [chain for name, chain in chains.items() if not f"{name}.".startswith(prefixes)] == []
+
+
+def import_chains(package: str) -> dict[str, str]:
+    """Return each module that a package can load at run time, with the chain of imports that leads to it."""
+    paths = {name_of(path): ROOT / path for path in modules()}
+    chains = {name_of(path): name_of(path) for path in modules(package)}
+    waiting = list(chains)
+    while waiting:
+        name = waiting.pop(0)
+        # Python runs the `__init__.py` of every enclosing package too.
+        executed = [path for other, path in paths.items() if f"{name}.".startswith(f"{other}.")]
+        loaded = {other for path in executed for other in imported(path, types=False)}
+        for other in sorted(loaded - chains.keys()):
+            chains[other] = f"{chains[name]} -> {other}"
+            waiting.append(other)
+    return chains
+
+
 def subpackage_of(path: str) -> str:
     return Path(path).parts[1].removesuffix(".py")
 
@@ -214,6 +259,7 @@ def subpackage_of(path: str) -> str:
 def test_there_are_no_import_cycles(package: str) -> None:
     """Only the simulator may have cycles, and only in imports for type annotations."""
     graph = {name_of(path): imported(ROOT / path, types=package != "simulations") for path in modules(package)}
+    graph.pop("node.run.checkpoint.injected.spore_auto_resume", None)  # a hook that loads its own modules on demand
     TopologicalSorter(graph).prepare()  # raises a CycleError that lists the cycle
 
 
@@ -226,11 +272,20 @@ def module_names() -> set[str]:
     return {name_of(each) for each in modules()}
 
 
+def is_for_types(node: ast.stmt) -> bool:
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+
+
+@cache
 def imported(path: Path, types: bool) -> set[str]:
     """Return the project modules that a module imports. With `types`, include imports used only for annotations."""
-    body = [node for node in tree(path).body if types or not isinstance(node, ast.If)]
-    froms = [node for part in body for node in nodes(part) if isinstance(node, ast.ImportFrom) and node.module]
-    names = {f"{node.module}.{alias.name}" for node in froms for alias in node.names}
+    body = [node for node in tree(path).body if types or not is_for_types(node)]
+    names = set()
+    for node in (node for part in body for node in nodes(part)):
+        if isinstance(node, ast.Import):
+            names.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            names.update(f"{source_of(node, path)}.{alias.name}" for alias in node.names)
     known = module_names()
     return {name if name in known else name.rpartition(".")[0] for name in names} & known - {name_of(place(path))}
 

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
-from node.backup.buckets import Buckets, UploadResult
 from protocol.errors import Code, Reason, code_in
 from protocol.names import is_composite
 from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
 
 if TYPE_CHECKING:
+    from node.backup.buckets import Buckets, UploadResult
     from node.backup.uploads import Uploads
 
 RECHECKED_MAX = 1_000  # this many of the newest objects are checked again; if one is gone, all are

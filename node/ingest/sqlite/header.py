@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from protocol.composites import Meta
-from protocol.replication.protected_copies import USED
+from protocol.values import USED
 from storage.portable.sqlite_files import SQLITE_MAGIC
 from storage.segments.format import PAGE_SIZES
 
